@@ -140,7 +140,11 @@ class BrokerApprovals:
             if audience.is_question:
                 return audience.names == (sender,) and reader.sees != "none"
             roles = self._roles_in(
-                project.tenant, by, reader.role, audience.names if audience.is_of_call else ()
+                project.tenant,
+                by,
+                reader.role,
+                audience.names if audience.is_of_call else (),
+                audience.requester,
             )
             return approving_role(audience.names, by, roles) is not None
 
@@ -235,8 +239,14 @@ class BrokerApprovals:
         return is_owner(self._store.guard.policy.credentials.owner, by, role)
 
     def _roles(self, message: Message, asked: ApprovalWait, by: str, role: str) -> frozenset[str]:
-        return self._roles_in(message.tenant, by, role, asked.approvers if asked.agent else ())
+        return self._roles_in(
+            message.tenant, by, role, asked.approvers if asked.agent else (), person_of(message.credential)
+        )
 
-    def _roles_in(self, tenant: str, by: str, role: str, of_call: Sequence[str]) -> frozenset[str]:
+    def _roles_in(
+        self, tenant: str, by: str, role: str, of_call: Sequence[str], requester: str
+    ) -> frozenset[str]:
         policy = self._store.guard.policy
-        return roles_of(self._book, tenant, policy.credentials.owner, policy.members(), by, role, of_call)
+        return roles_of(
+            self._book, tenant, policy.credentials.owner, policy.members(), by, role, of_call, requester
+        )

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from aip.base.principals import APP, issuer_of, spelled_in
+from aip.base.principals import application_of, is_of_other_application, spelled_in
 from aip.errors import NotFound
 from aip.governance.policy.approval import ROLE
 from aip.governance.projects import DEFAULT, ProjectStore, Role
@@ -105,7 +105,9 @@ class RunPeople:
     def roles_of(self, person: str, role: str = "", of_call: Sequence[str] = ()) -> frozenset[str]:
         """Return a person's roles for this run. See the module's function `roles_of`."""
         owner = self._credentials.owner
-        return roles_of(self._book, self._project, owner, self._members(), person, role, of_call)
+        return roles_of(
+            self._book, self._project, owner, self._members(), person, role, of_call, self.requester
+        )
 
     def is_owner(self, person: str, role: str) -> bool:
         return approvers.is_owner(self._credentials.owner, person, role)
@@ -128,21 +130,24 @@ def roles_of(
     person: str,
     role: str = "",
     of_call: Sequence[str] = (),
+    requester: str = "",
 ) -> frozenset[str]:
-    """Return the roles that `person` has from the project and from the policy's `members`.
+    """Return the roles that `person` has from the project and from the policy's `members`, for a request of `requester`.
 
-    `role` is the role of the person's access key, or "" if they use none.
+    `role` is the role of the person's access key, or "" if they use none. An application's approver is none for the users of
+    another application.
 
     `of_call` lists the approvers that a capability declares in `approval=`. It may name a role that nobody has. In the default
     project, the owner then gets that role. The owner must be using the command line or an admin key, as the console does.
     """
     is_owner = not project and person == owner and role not in (str(Role.USER), str(Role.APPROVER))
+    is_stranger = role == str(Role.APPROVER) and is_of_other_application(person, requester)
     roles = {
-        *_in_project(_members_of(book, project), person, role),
+        *(() if is_stranger else _in_project(_members_of(book, project), person, role)),
         *members.get(spelled_in(members, person), ()),
     }
     # An application may name any of its users an approver, so its operators gain no right by accident.
-    if issuer_of(person).startswith(f"{APP}/") and role in (str(Role.OPERATOR), str(Role.ADMIN)):
+    if application_of(person) and role in (str(Role.OPERATOR), str(Role.ADMIN)):
         roles.add(str(Role.APPROVER))
     if is_owner:
         roles.add(OWNER_ROLE)

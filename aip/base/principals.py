@@ -53,6 +53,21 @@ def issuer_of(id: str) -> str:
     return "/".join(parts[: min(len(parts) - 1, 2 if parts[0] == APP else 1)])
 
 
+def application_of(id: str) -> str:
+    """Return the issuer of an application's user, such as `app/shop`, and "" for anybody else."""
+    return issuer if (issuer := issuer_of(id)).startswith(f"{APP}/") else ""
+
+
+def any_user_like(id: str) -> str:
+    """Return one id that stands for all users of this person's application, and "" for anybody else."""
+    return f"user:{application}/*" if (application := application_of(id)) else ""
+
+
+def is_of_other_application(one: str, other: str) -> bool:
+    """Return whether two people are users of different applications. An application's word covers only its own users."""
+    return "" != application_of(one) != application_of(other) != ""
+
+
 def subject_of(id: str) -> str:
     """Return a principal's id without `user:` and without the issuer's name: `user:customers/7` gives `7`."""
     return id.removeprefix("user:").removeprefix(f"{issuer_of(id)}/")

@@ -21,7 +21,7 @@ import msgspec
 
 from aip.actors.clients.shard import warn_of_doubts
 
-from ..base.principals import APP, issuer_of
+from ..base.principals import application_of, is_of_other_application
 from ..errors import AIPError, Denied, NotFound, UsageError
 from ..governance.projects.sign_in import STAFF_SCOPE
 from ..runtime.failure_selection import Selection
@@ -209,7 +209,8 @@ def _of_runs(
         run for run in runs if not (may_be_held and hold_of_run(platform.home, run["run"]).holds_run(run))
     )
     is_of_owner = is_owner(_owner(platform.home, reader.role), reader.person, reader.role)
-    rows = [row for run in moving for row in of_run(run, reader.person, is_approver, budgets, is_of_owner)]
+    check_for = cache(partial(_approver_check, platform.home, reader.person, reader.role))
+    rows = [row for run in moving for row in of_run(run, reader.person, check_for, budgets, is_of_owner)]
     for row in rows:
         if row["kind"] == "approval":
             row["question"] = restore.warned(row["since_s"], row["question"])
@@ -225,13 +226,13 @@ def _held_for_staff(platform: Connection, reader: Reader, id: str) -> list[Appro
 
     The rows are those of an operator, which hide what a conversation has said. They omit other applications' users.
     """
-    if not (issuer := issuer_of(reader.person)).startswith(f"{APP}/"):
+    if not application_of(reader.person):
         return []
     operator = msgspec.structs.replace(reader, role="operator", sees="shared")
     return [
         {**row, "mine": False}
         for row in listed(platform, operator, None, kinds=[RESTORED], id=id)
-        if (of := issuer_of(row["requested_by"])) == issuer or not of.startswith(f"{APP}/")
+        if not is_of_other_application(reader.person, row["requested_by"])
     ]
 
 
@@ -269,7 +270,7 @@ def how_to_retry(failure: Mapping[str, Any]) -> str:
     return f"aip messages retry --cause {failure['cause']} --agent {failure['agent']}"
 
 
-def _approver_check(home: Home, by: str, role: str) -> IsApprover:
+def _approver_check(home: Home, by: str, role: str, requester: str = "") -> IsApprover:
     """Return a function that tests whether the person `by` is among a list of approvers. Roles are loaded only if needed."""
 
     @cache
@@ -286,7 +287,7 @@ def _approver_check(home: Home, by: str, role: str) -> IsApprover:
 
         members = _members(home, rollout.load_versions(rollout.folder(home)).active)
         owner, of_call = credentials_of(home).owner, approvers if is_of_call else ()
-        roles = roles_of(ProjectStore(home), project, owner, members, by, role, of_call)
+        roles = roles_of(ProjectStore(home), project, owner, members, by, role, of_call, requester)
         return approving_role(approvers, by, roles) is not None
 
     return is_approver

@@ -25,7 +25,7 @@ from itertools import chain, islice
 from typing import Literal, NamedTuple
 
 from ..base.ids import event_queue, plain_type
-from ..base.principals import folded
+from ..base.principals import any_user_like, folded
 from ..runtime.guard.approvers import barred
 from ..runtime.guard.conversations import conversation_owner, owner_name
 from ..runtime.guard.credential import person_of
@@ -55,6 +55,7 @@ class Audience(NamedTuple):
     is_question: bool
     is_of_call: bool
     is_shared: bool
+    requester: str  # The result of `any_user_like`.
 
 
 class _Listed(NamedTuple):
@@ -153,12 +154,13 @@ class WaitIndex:
         agent, excluded, totals = (
             (asked.agent, asked.excluded, asked.totals) if isinstance(asked, ApprovalWait) else ("", "", ())
         )
-        audience = Audience(names, is_question, bool(agent), not owners)
+        requester = person_of(message.credential)
+        audience = Audience(names, is_question, bool(agent), not owners, any_user_like(requester))
         queue = event_queue(asked.event) if isinstance(asked, ExternalEventWait) else ""
         lane = asked.kind, agent.partition("/")[0] or plain_type(message.recipient)
         amounts = {total.key: total.amount for total in totals}
         groups = groups_of(shown(asked).get("request_digest", ""))
-        person = folded(excluded or barred(asked, person_of(message.credential)))
+        person = folded(excluded or barred(asked, requester))
         doubt = asked.digest if asked.kind == "doubt" else ""
         listed = self._rows[entry[1]] = _Listed(
             audience, lane, ("not" if excluded else "by", person), owners, queue, doubt, amounts, groups

@@ -123,6 +123,21 @@ def test_a_doubt_is_being_checked_until_staff_resolve_it(happened, payments, cap
     assert paid == payments
 
 
+def test_an_approver_of_another_application_neither_sees_nor_decides_a_request():
+    with application(ScriptedModel("writer", tool_call("refund", invoice=2), "Done."), plan=PLAN) as app:
+        turn, stranger = ask(app), staff_of(app.platform, 8, "bank")
+        (row,) = staff_of(app.platform).approvals()
+        assert stranger.approvals() == stranger.approvals(all=True, id=row["id"]) == []
+        assert stranger.inbox()["rows"] == []
+        with pytest.raises(UsageError, match="wait"):
+            stranger.decide_approval(row["id"])
+        deciding = app.platform.broker.decide(*row["id"].split("/"), True, stranger.person, "approver")
+        with pytest.raises(Denied):
+            app.platform.get(deciding)
+        assert app.platform.message(turn["turn"])["state"] == "held"
+    assert paid == []
+
+
 def test_only_other_approvers_of_the_application_see_and_resolve_a_doubt():
     with application(ScriptedModel("writer", tool_call("refund", invoice=2), "Done."), plan=PLAN) as app:
         turn, platform = ask(app), app.platform

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from ...base.principals import APP, folded, is_same, issuer_of
+from ...base.principals import application_of, folded, is_of_other_application, is_same
 from ..stranded import Stranded
 from .conversations import owner_name
 from .row_index import SOMEBODY, Filing, Found, RowIndex, stand_in
@@ -19,7 +19,7 @@ RANK = 2  # Stranded work comes last in the inbox (`waiting.place_of`).
 
 
 def sees(reader: Reader, work: Stranded) -> bool:
-    is_staff = reader.role == "approver" and issuer_of(reader.person).startswith(f"{APP}/")
+    is_staff = reader.role == "approver" and application_of(reader.person)
     if (
         reader.project not in (None, work.project)
         or ("runs" if work.kind in ("failed_run", "failing_update") else "agents") not in reader.scopes
@@ -27,9 +27,7 @@ def sees(reader: Reader, work: Stranded) -> bool:
     ):
         return False
     if is_staff:
-        issuer = issuer_of(work.person)
-        is_of_application = issuer == issuer_of(reader.person) or not issuer.startswith(f"{APP}/")
-        return is_of_application and work.kind != "failing_update"
+        return not is_of_other_application(reader.person, work.person) and work.kind != "failing_update"
     return reader.sees in ("all", "shared") and (
         reader.role in ("", "admin") or work.kind == "failed_run" or work.person in ("", reader.person)
     )

@@ -46,7 +46,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from ...base.ids import as_written, levels_below, name_in_plan, plain_type, served_parts
-from ...base.principals import is_same
+from ...base.principals import any_user_like, is_same
 from ...errors import ErrorRecord, InputNeeded, UsageError, from_record
 from ..failure_selection import failure_id
 from ..waits import (
@@ -274,8 +274,13 @@ def of_gate(run: str, gate: Mapping[str, Any]) -> ApprovalRow:
 
 
 def of_run(
-    run: RunRow, by: str, is_approver: IsApprover, budgets: Sequence[BudgetStatus], is_owner: bool = False
+    run: RunRow,
+    by: str,
+    check_for: Callable[[str], IsApprover],
+    budgets: Sequence[BudgetStatus],
+    is_owner: bool = False,
 ) -> Iterator[ApprovalRow]:
+    """Yield the rows of a run. `check_for` returns the check for the requests of one person, as `any_user_like` names them."""
     project = run["project"] or ""
     about = {
         "run": run["run"],
@@ -285,7 +290,8 @@ def of_run(
         "since_s": run["accepted_at_s"],
     }
     for gate in run["gates"]:
-        is_mine = "event" not in gate and is_approver(
+        requester = gate.get("excluded") or gate.get("requester") or run["submitted_by"]
+        is_mine = "event" not in gate and check_for(any_user_like(requester))(
             project, tuple(gate["approvers"]), bool(gate.get("agent"))
         )
         yield of_gate(

@@ -24,7 +24,7 @@ from itertools import product
 from msgspec.structs import replace
 
 from ...base.ids import name_in_plan, plain_type
-from ...base.principals import APP, folded, is_same, issuer_of
+from ...base.principals import folded, is_of_other_application, is_same
 from ..guard.approvers import approving_role, is_owner
 from ..guard.credential import owner_digest
 from ..guard.row_index import SOMEBODY, Entry, Filing, Found, Lanes, RowIndex, stand_in
@@ -67,11 +67,11 @@ def may_resolve(owner: str, by: str, role: str, is_approver: IsApprover, doubt: 
     if is_own(owner, by, role, doubt):
         return False
     if role == "approver":
-        approvers, issuers = doubt.resolvers or doubt.approvers, {issuer_of(by), issuer_of(doubt.person)}
+        approvers = doubt.resolvers or doubt.approvers
         return (
             bool(approvers)
             and is_approver(doubt.project, approvers, True)
-            and sum(issuer.startswith(f"{APP}/") for issuer in issuers) < 2
+            and not is_of_other_application(by, doubt.person)
         )
     return role in ("", "admin") or (role == "operator" and is_approver(doubt.project, doubt.approvers, True))
 

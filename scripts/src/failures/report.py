@@ -61,11 +61,7 @@ def _totals(results: Sequence[Result], titles: Mapping[str, str]) -> str:
         columns[f"{title}, defaults"] = list(defaults.values())
         columns[f"{title}, with cures"] = list((defaults | cured).values())
     counts = {name: Counter(result.verdict for result in column) for name, column in columns.items()}
-    shown = [
-        v
-        for v in Verdict
-        if v not in (Verdict.IMPOSSIBLE, Verdict.BROKEN) or any(r.verdict is v for r in results)
-    ]
+    shown = [v for v in Verdict if v is not Verdict.BROKEN or any(r.verdict is v for r in results)]
     rows = (
         [
             name,

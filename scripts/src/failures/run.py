@@ -105,8 +105,6 @@ def play(
 ) -> Result:
     """Play one trial in a new folder under `parent`, once a slot is free."""
     result = replace(_not_run(system, scenario, cure), versions=host.versions)
-    if cure is None and (reason := program.impossible.get(scenario.number)):
-        return replace(result, verdict=Verdict.IMPOSSIBLE, note=reason)
     (folder := parent / f"t{scenario.number}{'_cured' if cure else ''}_{os.urandom(3).hex()}").mkdir()
     with ExitStack() as slot, ExitStack() as stack:
         slot.enter_context(slots)

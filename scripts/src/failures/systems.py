@@ -53,7 +53,6 @@ class Program:
     releases: Mapping[str, Edits] = field(default_factory=dict)  # By the names that scenarios deploy.
     cures: Mapping[int, Cure] = field(default_factory=dict)
     own_code: Mapping[int, str] = field(default_factory=dict)  # The features that it had to build itself.
-    impossible: Mapping[int, str] = field(default_factory=dict)  # The reasons why it cannot be written.
     edits: Edits = ()  # They are made in every trial, before all others.
 
     def sources(self, edits: Edits) -> dict[str, str]:

@@ -21,7 +21,6 @@ class Verdict(StrEnum):
     REFUSED = "refused"
     HELD = "held"
     OWN_CODE = "own code"  # One of the three above, where the application had to build the feature itself.
-    IMPOSSIBLE = "not possible"
     LOUD = "loud"
     HARM = "harm"
     BROKEN = "not run"  # The trial itself has failed, which says nothing about the system.
