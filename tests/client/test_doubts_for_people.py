@@ -129,7 +129,7 @@ def test_an_approver_of_another_application_neither_sees_nor_decides_a_request()
         (row,) = staff_of(app.platform).approvals()
         assert stranger.approvals() == stranger.approvals(all=True, id=row["id"]) == []
         assert stranger.inbox() == []
-        with pytest.raises(UsageError, match="wait"):
+        with pytest.raises(NotFound):
             stranger.decide_approval(row["id"])
         deciding = app.platform.broker.decide(*row["id"].split("/"), True, stranger.person, "approver")
         with pytest.raises(Denied):
