@@ -9,6 +9,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from cachetools import FIFOCache
+
 from aip.base.ids import ANY, type_of
 from aip.base.shield import shield
 from aip.base.system.extras import require
@@ -63,9 +65,10 @@ class RegistryResolver:
         self.workspaces: Workspaces = self._broker
         # (capability, person) -> (expiry time, candidate addresses grouped by their reputation evidence)
         self._known: dict[tuple[str, str], tuple[float, dict[Beta, list[str]]]] = {}
-        self._plans: dict[str, Names] = {}  # By run.
-        self._names: dict[str, str] = {}  # The name of each run's plan.
-        self._answers: dict[str, dict[str, asyncio.Task[Any]]] = {}  # By run and by its method.
+        self._plans: FIFOCache[str, Names] = FIFOCache(PLANS_MAX)  # By run.
+        self._names: FIFOCache[str, str] = FIFOCache(PLANS_MAX)  # The name of each run's plan.
+        # By run and by its method.
+        self._answers: FIFOCache[str, dict[str, asyncio.Task[Any]]] = FIFOCache(PLANS_MAX)
         self._asking: dict[
             str, asyncio.Task[Names | AIPError]
         ] = {}  # The request in flight for each run's agent addresses, which all agents of the cell share.
@@ -116,8 +119,6 @@ class RegistryResolver:
                 name = (await RunClient(self._peers, run, brings_back=True).short())["plan"]
             except NotFound:  # The messages of a run's agents may outlast it.
                 name, _ = await OrchestratorClient(self._peers).stored_keys(run)
-            while len(self._names) >= PLANS_MAX:
-                del self._names[next(iter(self._names))]
             self._names[run] = name
         return name
 
@@ -150,8 +151,6 @@ class RegistryResolver:
             if is_current := self._asking.get(run) is asyncio.current_task():
                 del self._asking[run]
         if is_current:
-            while len(self._plans) >= PLANS_MAX:
-                del self._plans[next(iter(self._plans))]
             self._plans[run] = plan
         return plan
 
@@ -162,8 +161,6 @@ class RegistryResolver:
     async def _of_plan(self, run: str, method: str, after_end: Any) -> Any:
         """Return a run's answer to `method`, which is kept until its plan is updated, or `after_end` if the run has ended."""
         if (asking := self._answers.get(run, {}).get(method)) is None:
-            while len(self._answers) >= PLANS_MAX:
-                del self._answers[next(iter(self._answers))]
             asking = self._answers.setdefault(run, {})[method] = asyncio.create_task(
                 self._ask_run(run, method)
             )

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from cachetools import FIFOCache
 
 from aip import secret
 from aip.base.ids import KEY, type_of
@@ -89,7 +90,9 @@ class RunGrants:
 
     def __init__(self, home: Home) -> None:
         self._home = home
-        self._known: dict[str, tuple[tuple[int, int], asyncio.Future[Granted]]] = {}
+        self._known: FIFOCache[str, tuple[tuple[int, int], asyncio.Future[Granted]]] = FIFOCache(
+            RUNS_KEPT_MAX
+        )
 
     async def check(self, stamp: Stamp) -> None:
         grants = await self._of(stamp.run) if stamp.run else None
@@ -103,8 +106,6 @@ class RunGrants:
         version = spec_version(self._home, run)  # A plan update may withdraw an allowed effect.
         read, future = self._known.get(run, (None, None))
         if future is None or read != version:
-            while len(self._known) >= RUNS_KEPT_MAX:
-                del self._known[next(iter(self._known))]
             # Cache the future, so that the many agents of a new run share one read of the plan.
             future = asyncio.ensure_future(asyncio.to_thread(self._read, run))
             self._known[run] = version, future

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
+from cachetools import FIFOCache
 from msgspec.structs import replace
 
 from aip.base.ids import RUN, base_type, plain_type
@@ -44,7 +45,7 @@ class PlanBooks:
         self._known: SizedCache[str, tuple[str, BoundRules]] = SizedCache(CACHED_BYTES_MAX)  # By digest.
         # Run id -> digest of the rules last fetched for that run. After a plan update, older messages still name the old
         # digest. If the old rules are not cached, these rules are used instead.
-        self._fetched: dict[str, str] = {}
+        self._fetched: FIFOCache[str, str] = FIFOCache(RUNS_MAX)
 
     def add(self, encoded: bytes) -> tuple[str, BoundRules]:
         entry = rules_digest(encoded), decode_rules(encoded)
@@ -54,11 +55,7 @@ class PlanBooks:
     async def load(self, label: str) -> None:
         run, _, digest = label.partition(" ")
         if self.fetch is not None and self._known.get(digest) is None:
-            fetched = self.add(await self.fetch(run))[0]
-            self._fetched.pop(run, None)
-            self._fetched[run] = fetched
-            if len(self._fetched) > RUNS_MAX:
-                del self._fetched[next(iter(self._fetched))]
+            self._fetched[run] = self.add(await self.fetch(run))[0]
 
     def get(self, label: str) -> tuple[str, BoundRules]:
         """Return the digest and the rules for a label. Raises `Unavailable` and `NotFound`."""

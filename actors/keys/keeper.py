@@ -25,6 +25,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
 import msgspec
+from cachetools import FIFOCache
 from msgspec.structs import replace
 
 from aip.base.shield import shield
@@ -102,7 +103,7 @@ class Keeper:
         # Maps a key's name to the start of the wait before its missing share holders are replaced. The wait restarts whenever
         # all holders are available, and at each attempt to replace one.
         self._whole_at: dict[str, float] = {}
-        self._signatures: dict[bytes, bytes] = {}
+        self._signatures: FIFOCache[bytes, bytes] = FIFOCache(SIGNATURES_MAX)
         self._reported: set[tuple[bytes, str]] = set()
         self._trouble = ""
         self._actions = handlers_of(self)
@@ -134,8 +135,6 @@ class Keeper:
                     why = self._trouble or "it was replaced just now"
                     raise PlatformUnavailable(f"the issuing key cannot sign: {why}", hint="try again")
                 self._signatures[digest] = await self._coordinator.sign(record.key, document)
-                if len(self._signatures) > SIGNATURES_MAX:
-                    del self._signatures[next(iter(self._signatures))]
             return self._signatures[digest]
 
     async def cosign(self, note: str, size: int) -> tuple[str, Verifier] | None:

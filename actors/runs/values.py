@@ -10,6 +10,8 @@ import logging
 import time
 from typing import Any
 
+from cachetools import FIFOCache
+
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.machine import run_events as ev
 from aip.orchestration.machine.run import RunMachine
@@ -39,7 +41,7 @@ class RunValues:
     def __init__(self, run: str, shared: Shared) -> None:
         self._run = run
         self._gate, self._store = shared.gate, shared.artifacts
-        self._loaded: dict[ArtifactRef, Any] = {}
+        self._loaded: FIFOCache[ArtifactRef, Any] = FIFOCache(LOADED_MAX)
 
     def store_if_large(self, data: bytes) -> ev.Value:
         if len(data) <= DEFAULT_LIMITS.inline_bytes_max:
@@ -56,8 +58,6 @@ class RunValues:
 
     def load(self, ref: ArtifactRef) -> Any:
         if ref not in self._loaded:
-            if len(self._loaded) >= LOADED_MAX:
-                del self._loaded[next(iter(self._loaded))]
             self._loaded[ref] = codec.decode_exact(self._store.get(ref))
         return self._loaded[ref]
 

@@ -19,6 +19,7 @@ from itertools import count
 
 import msgspec
 import psutil
+from cachetools import FIFOCache
 
 from aip.base.system import process_errors
 from aip.errors import ErrorRecord, UsageError
@@ -66,14 +67,12 @@ class ToolSteps:
         self.paid = 0
         self._transcript = transcript
         self._numbers = count()
-        self._open: dict[int, tuple[Part, int]] = {}
+        self._open: FIFOCache[int, tuple[Part, int]] = FIFOCache(OPEN_STEPS_MAX)
 
     @handles(ProgramClient.begin_step)
     async def _begin(self, target: str, capability: str, arguments: bytes) -> int:
         part, number = await self._transcript.part(), next(self._numbers)
         self._open[number] = part, await part.begin_call(target, capability, arguments)
-        if len(self._open) > OPEN_STEPS_MAX:
-            del self._open[next(iter(self._open))]
         return number
 
     @handles(ProgramClient.end_step)

@@ -32,6 +32,7 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from cachetools import FIFOCache
 
 from . import chat, history, messages, meter, responses
 from .chat import Answer, EventStream, Request
@@ -121,7 +122,7 @@ class Dialect:
         self._refused: set[str] = set()
         self._unreturned = set(OF_PIECES)
         # The `history.reasoning_id` of the last answer whose reasoning each refusal has removed, oldest first.
-        self._stale: dict[bytes, None] = {}
+        self._stale: FIFOCache[bytes, None] = FIFOCache(STALE_MAX)
         # A plan that sets `thinking` itself may ask for summaries of the reasoning, which look like notes.
         self._asks_notes = (
             config.api == "messages"
@@ -268,8 +269,6 @@ class Dialect:
             sent = self._encoded(replace(request, messages=shorter), limit)[field]
             if len(msgspec.json.encode(sent)) < size:
                 self._stale[stale] = None
-                if len(self._stale) > STALE_MAX:
-                    del self._stale[next(iter(self._stale))]
                 return {**body, field: sent}
         return None
 

@@ -6,9 +6,11 @@ The broker stores the real logs (`actors/broker/workspaces.py`).
 from __future__ import annotations
 
 import hashlib
-from collections import OrderedDict
+import math
 from collections.abc import Iterable, Sequence
 from typing import Protocol
+
+from cachetools import LRUCache
 
 from ...errors import NotFound
 from ...runtime.envelope import Envelope
@@ -73,16 +75,12 @@ class MemoryWorkspaces:
     kept.
     """
 
-    def __init__(self, earlier: Earlier, kept_max: int | None = None) -> None:
-        self._earlier, self._kept_max = earlier, kept_max
-        self._kept: OrderedDict[str, tuple[StepLog, dict[str, bytes]]] = OrderedDict()
+    def __init__(self, earlier: Earlier, kept_max: float = math.inf) -> None:
+        self._earlier = earlier
+        self._kept: LRUCache[str, tuple[StepLog, dict[str, bytes]]] = LRUCache(kept_max)
 
     def _of(self, work: Envelope) -> tuple[StepLog, dict[str, bytes]]:
-        workspace = self._kept.setdefault(work.recipient, (StepLog(), {}))
-        self._kept.move_to_end(work.recipient)
-        if self._kept_max is not None and len(self._kept) > self._kept_max:
-            self._kept.popitem(last=False)
-        return workspace
+        return self._kept.setdefault(work.recipient, (StepLog(), {}))
 
     async def open_workspace(self, work: Envelope, key: str) -> tuple[str, str]:
         last, done = self._of(work)[0].open([""], key)

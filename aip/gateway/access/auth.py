@@ -50,6 +50,7 @@ from typing import Annotated, Any, NamedTuple
 import httpx2
 import jwt
 import msgspec
+from cachetools import FIFOCache
 from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -165,7 +166,7 @@ class AuthMiddleware:
         self._callers = CallerLimits(limits)
         self._unauthenticated = UnauthenticatedLimits(limits)
         self._refusals = refusals
-        self._accepted: dict[str, None] = {}  # The signatures of accepted tokens, oldest first.
+        self._accepted: FIFOCache[str, None] = FIFOCache(TOKENS_MAX)  # The signatures of accepted tokens.
         self._clock = clock
         self._public = {path: PublicLimits(per_s) for path, per_s in public.items()}
         self._with_caller = with_caller
@@ -330,10 +331,7 @@ class AuthMiddleware:
         return signature if signature in self._accepted else ""
 
     def _remember(self, token: str) -> None:
-        signature = token.rpartition(".")[2]
-        if signature not in self._accepted and len(self._accepted) >= TOKENS_MAX:
-            del self._accepted[next(iter(self._accepted))]
-        self._accepted[signature] = None
+        self._accepted[token.rpartition(".")[2]] = None
 
 
 def bearer_of(headers: Headers) -> str:

@@ -28,6 +28,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from cachetools import FIFOCache
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
@@ -83,7 +84,7 @@ class DidDocuments:
     def __init__(self, fetch: Fetch, clock: Callable[[], float]) -> None:
         self._fetch = fetch
         self._clock = clock
-        self._known: dict[str, tuple[float, Keys]] = {}
+        self._known: FIFOCache[str, tuple[float, Keys]] = FIFOCache(DOCUMENTS_MAX)
 
     async def keys(self, did: str, rule: DidRule) -> Keys:
         """Return a DID's authentication keys, fetching its document if necessary. Raises `ProofRefused`."""
@@ -92,8 +93,6 @@ class DidDocuments:
         now = self._clock()
         if did not in self._known or self._known[did][0] < now - FRESH_S:
             keys = authentication_keys(await self._fetch(document_url(did), rule.private), did, now)
-            if len(self._known) >= DOCUMENTS_MAX:
-                del self._known[next(iter(self._known))]
             self._known[did] = now, keys
         return self._known[did][1]
 
@@ -156,7 +155,7 @@ class SignatureMiddleware:
         self._once = once
         self._give = give
         # Maps a DID to the expiry time and the text of the access key issued to it.
-        self._keys: dict[str, tuple[float, str]] = {}
+        self._keys: FIFOCache[str, tuple[float, str]] = FIFOCache(KEYS_MAX)
         self._refusals = refusals
         self._public = public
         self._respond = respond
@@ -225,8 +224,6 @@ class SignatureMiddleware:
             presentation=secrets.token_hex(16),
         )
         await self._give(key)
-        if len(self._keys) >= KEYS_MAX:
-            del self._keys[next(iter(self._keys))]
         self._keys[did] = now + KEY_S, text
         return text, KEY_S
 

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Literal, Protocol
 
 import msgspec
+from cachetools import FIFOCache
 
 from ...base.system import sync_file
 from ...base.system.private_file import is_draft, make_folder, shred, write_private
@@ -114,7 +115,7 @@ class Holder:
         self.identity = Identity(store.seed)
         self._witness_key = Signer(f"aip/holder/{name_of(self.identity.public)}", store.seed, COSIGNATURE)
         self._participant: Participant | None = None
-        self._promises: dict[bytes, _PendingSignature] = {}
+        self._promises: FIFOCache[bytes, _PendingSignature] = FIFOCache(NONCES_MAX)
 
     def answer(self, payload: bytes) -> bytes:
         """Handle an encoded request and return the response. Raises `HolderRefused`, or the error of an invalid proof."""
@@ -235,8 +236,6 @@ class Holder:
             message = signed_note.cosigned(self._verify(key.committee, request.proof, None).text, subject)
         nonces, commitment = frost.commit(share, self._entropy)
         self._promises[request.session] = _PendingSignature(request, message, nonces, commitment)
-        if len(self._promises) > NONCES_MAX:
-            del self._promises[next(iter(self._promises))]
         return commitment
 
     def _sign(self, request: requests.Sign) -> bytes:

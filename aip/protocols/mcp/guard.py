@@ -40,6 +40,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import msgspec
+from cachetools import FIFOCache
 
 from ...errors import AgentFailed, AIPError, InvalidPayload, NotFound
 from .lines import EDGE_BYTES, LongLine, answered_id, find_messages
@@ -200,7 +201,7 @@ class Conversation:
         self._open: dict[RequestId, HeldRequest | None] = {}  # The open requests; None if unguarded.
         # The ids of calls that were stopped after they reached the server. The client has already received an error for each,
         # so any late answer from the server is dropped.
-        self._stopped: dict[RequestId, None] = {}
+        self._stopped: FIFOCache[RequestId, None] = FIFOCache(OPEN_MAX)
         self._count = 0
         self._strays = 0  # The number of non-message lines from the server that were logged.
 
@@ -322,8 +323,6 @@ class Conversation:
             return
         del self._open[call.id]
         if call.is_sent:
-            while len(self._stopped) >= OPEN_MAX:
-                del self._stopped[next(iter(self._stopped))]
             self._stopped[call.id] = None
             params = {"requestId": call.id, "reason": error.message}
             yield ToServer(_encode({"jsonrpc": "2.0", "method": CANCELLED, "params": params}))

@@ -19,12 +19,14 @@ While a client listens for changes, the server checks once a second whether the 
 
 from __future__ import annotations
 
+from cachetools import FIFOCache, LRUCache
+
 from . import sdk_version  # noqa: F401
 
 # isort: split
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -155,8 +157,8 @@ class AgentServer:
         self._agents_of = agents_of
         self._changes = Changes(look)
         self._listening: dict[str, ListenHandler] = {}  # One listen handler per project.
-        self._sessions: OrderedDict[str, _Session] = OrderedDict()
-        self._offers: OrderedDict[str, tuple[int, Offers]] = OrderedDict()
+        self._sessions: FIFOCache[str, _Session] = FIFOCache(SESSIONS_MAX)
+        self._offers: LRUCache[str, tuple[int, Offers]] = LRUCache(SCOPES_MAX)
         self.server: Server[Any] = _NotifyingServer(
             "aip",
             version=version,
@@ -189,9 +191,6 @@ class AgentServer:
         cached = self._offers.get(agents.scope)
         if cached is None or cached[0] != revision:
             cached = self._offers[agents.scope] = (revision, Offers(await agents.manifests(), self._wait_s))
-            while len(self._offers) > SCOPES_MAX:
-                self._offers.popitem(last=False)
-        self._offers.move_to_end(agents.scope)
         return cached[1]
 
     async def _list_tools(self, request: Request, params: Paged) -> types.ListToolsResult:
@@ -288,10 +287,7 @@ class AgentServer:
     # Sessions of the older handshakes ---------------------------------------------------------------------------------
 
     def _session(self, request: Request) -> _Session:
-        session = self._sessions.setdefault(_session_id(request), _Session())
-        while len(self._sessions) > SESSIONS_MAX:
-            self._sessions.popitem(last=False)
-        return session
+        return self._sessions.setdefault(_session_id(request), _Session())
 
     async def _set_log_level(
         self, request: Request, params: types.SetLevelRequestParams
