@@ -342,6 +342,22 @@ def test_a_sheet_marks_what_is_hidden_failed_or_not_calculated(read: Read) -> No
     assert document.text.endswith("\n- 1 picture is not read (sheet Sums).")
 
 
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("first_has_a_font", [False, True])
+@pytest.mark.parametrize(
+    ("font", "first", "second", "text"),
+    [("<strike/>", "30", " 60", "~~30~~ 60"), ('<name val="Symbol"/>', "50 m", "g", "50 µg")],
+)
+def test_a_cells_font_does_not_reach_a_run_that_has_its_own(
+    font: str, first: str, second: str, text: str, first_has_a_font: bool, is_shared: bool, read: Read
+) -> None:
+    runs = f"<r>{f'<rPr>{font}</rPr>' * first_has_a_font}<t>{first}</t></r><r><rPr/><t>{second}</t></r>"
+    cell = '<c s="1" t="s"><v>0</v></c>' if is_shared else f'<c s="1" t="inlineStr"><is>{runs}</is></c>'
+    styles = f'<fonts><font/><font>{font}</font></fonts><cellXfs><xf/><xf fontId="1"/></cellXfs>'
+    data = excel(f"<sheetData><row>{cell}</row></sheetData>", styles=styles, sharedStrings=f"<si>{runs}</si>")
+    assert headers_of(read(data)) == [text]
+
+
 def test_a_short_file_cannot_repeat_a_cell_without_end(read: Read) -> None:
     cell = '<table:table-cell table:number-columns-repeated="9999"><text:p>a</text:p></table:table-cell>'
     sheet = f'<table:table><table:table-row table:number-rows-repeated="999999">{cell}</table:table-row></table:table>'
@@ -563,6 +579,15 @@ def test_a_slide_has_its_title_chart_and_notes(read: Read) -> None:
         )
     ]
     assert "1 picture is not read (slide 1)." in lacks(document)
+
+
+@pytest.mark.parametrize("font", ["sym", "latin"])
+def test_a_slide_has_the_signs_of_a_symbol_font(font: str, read: Read) -> None:
+    runs = (
+        f'<a:r><a:rPr><a:{font} typeface="Symbol"/></a:rPr><a:t>50 \uf06d</a:t></a:r><a:r><a:t>g</a:t></a:r>'
+    )
+    shape = f"<p:sp><p:txBody><a:p>{runs}</a:p></p:txBody></p:sp>"
+    assert read(office.powerpoint(shape)).text == "## Slide 1\n\n50 µg"
 
 
 def test_an_open_document_text_has_its_superscripts_and_list_numbers(read: Read) -> None:

@@ -77,19 +77,14 @@ class Drawing:
             if node.tag in ("r", "fld"):
                 props, text = child(node, "rPr"), node.findtext("t", "")
                 raised = float(props.get("baseline", "0").rstrip("%") or 0)
-                font = child(props, "sym" if re.search("[\uf020-\uf0ff]", text) else "latin").get(
-                    "typeface", ""
-                )
+                font = child(props, "latin").get("typeface", "")
+                # Only the characters from U+F020 on use a run's symbol font.
+                if symbols := child(props, "sym").get("typeface"):
+                    signs = ((sign, Style(symbols if sign >= "\uf020" else font)) for sign in text)
+                    text, font = joined(signs), ""
                 style = Style(
                     font, (raised > 0) - (raised < 0), props.get("strike", "noStrike") != "noStrike"
                 )
-                # This run has both a symbol font and a normal font. Only characters from U+F020 on use the symbol font.
-                if font and props.find("sym") is not None:
-                    latin = child(props, "latin").get("typeface", "")
-                    text = "".join(
-                        joined([(sign, Style(font if sign >= "\uf020" else latin))]) for sign in text
-                    )
-                    style = style._replace(font="")
                 yield (
                     linked(text, self._package.target(self._part, child(props, "hlinkClick").get("r:id"))),
                     style,

@@ -29,6 +29,9 @@ from aip.documents.formats.red_cells import (
 )
 from aip.documents.formats.sheets import COLUMNS_MAX, REVISION_LOG, drawings, margin, workbook
 
+# A plain text, or its runs. A run's own font replaces that of its cell, and None stands for the cell's font.
+Text = str | list[tuple[str, Style | None]]
+
 _ESCAPE = re.compile(r"_x((?![dD][89a-fA-F])[0-9a-fA-F]{4})_")
 
 
@@ -56,15 +59,24 @@ def _unescaped(text: str) -> str:
     return _ESCAPE.sub(lambda match: chr(int(match[1], 16)), text) if "_x" in text else text
 
 
-def _string(item: Element) -> str:
-    runs = (
-        (node.text or "", PLAIN) if node.tag == "t" else (node.findtext("t", ""), _style(child(node, "rPr")))
-        for node in item
-        if node.tag in ("t", "r")  # Skip Japanese phonetic guides.
-    )
+def _string(item: Element) -> Text:
     if len(item) == 1 and item[0].tag == "t":
         return _unescaped(item[0].text or "")
-    return joined((_unescaped(text), style) for text, style in runs)
+    return [
+        (
+            _unescaped((node.text or "") if node.tag == "t" else node.findtext("t", "")),
+            None if (font := node.find("rPr")) is None else _style(font),
+        )
+        for node in item
+        if node.tag in ("t", "r")  # Skip Japanese phonetic guides.
+    ]
+
+
+def _styled(text: Text, font: Style = PLAIN) -> str:
+    """Render the text of a cell that has this font."""
+    if isinstance(text, str):
+        return text if font == PLAIN else joined([(text, font)])
+    return joined((part, style or font) for part, style in text)
 
 
 class _Workbook:
@@ -93,7 +105,7 @@ class _Workbook:
             for at, xf in enumerate(child(styles, "cellXfs").iter("xf"))
             if integer(xf.get("fontId")) in reds
         }
-        self._strings = []
+        self._strings: list[Text] = []
         part = package.first(main, "sharedStrings", "xl/sharedStrings.xml")
         for node in package.elements(part) if part else ():
             if node.tag == "si":
@@ -151,8 +163,8 @@ class _Workbook:
             )
             if len(cell) and cell.tag == "c":
                 code, style = self._looks.get(cell.get("s", "0"), ("", PLAIN))
-                if text := self._value(cell, code).strip():
-                    grid.rows[row][column] = text if style == PLAIN else joined([(text, style)])
+                if text := _styled(self._value(cell, code), style).strip():
+                    grid.rows[row][column] = text
                     if self._is_red(cell, code):
                         grid.reds.add((row, column))
                     if code and cell.get("t", "n") == "n":
@@ -165,7 +177,7 @@ class _Workbook:
                     return is_red(colour)
         return cell.get("s", "0") in self._red_looks
 
-    def _value(self, cell: Element, code: str) -> str:
+    def _value(self, cell: Element, code: str) -> Text:
         kind, stored, formula = cell.get("t", "n"), cell.findtext("v"), cell.find("f")
         if (inline := cell.find("is")) is not None:
             return _string(inline)
@@ -200,7 +212,7 @@ class _Workbook:
         # Legacy comments repeat the threaded comments for older versions of Excel.
         for part in package.related(sheet, "comments"):
             for comment in package.xml(part).iter("comment"):
-                by_cell.setdefault(comment.get("ref", ""), [_string(child(comment, "text"))])
+                by_cell.setdefault(comment.get("ref", ""), [_styled(_string(child(comment, "text")))])
         for reference, texts in by_cell.items():
             grid.comment(*_place(reference.partition(":")[0]), " / ".join(texts))
 
