@@ -440,11 +440,9 @@ def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
     except NotFound:
         return {}
     # The agent's type may be missing from `types`: the built-in memory agent is deployed only when it gets its first message.
-    # Also, an entry has no `schemas` if it comes from an older gateway.
     for entry in types:
         if entry["type"] == kind:
-            schemas = entry.get("schemas") or {name: {} for name in entry["capabilities"]}
-            return {**entry, "capabilities": schemas}
+            return {**entry, "capabilities": entry["schemas"]}
     return {}
 
 

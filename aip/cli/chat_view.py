@@ -89,11 +89,8 @@ def cost(usage: Mapping[str, int]) -> str:
 
 
 def by_answer(conversation: Json) -> list[Json]:
-    """Return a conversation's turns in the order in which they were answered.
-
-    That order comes from `conversation["messages"]`. An older gateway omits this key, and the turns then keep their order.
-    """
-    places = {message["turn"]: place for place, message in enumerate(conversation.get("messages", ()))}
+    """Return a conversation's turns in the order in which they were answered."""
+    places = {message["turn"]: place for place, message in enumerate(conversation["messages"])}
     return sorted(conversation["turns"], key=lambda turn: places.get(turn["turn"], 0))
 
 
