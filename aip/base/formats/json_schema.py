@@ -20,6 +20,9 @@ other work. So limits apply both to reading such a schema and to using it:
   otherwise take exponential time.
 - Regular expressions are evaluated only if `patterns` is set, by an engine whose time is linear in the text (`pattern.py`).
   Without `patterns`, `additionalProperties` is also skipped in a schema that has `patternProperties`.
+
+Neither jsonschema 4.26 nor jsonschema-rs 0.68 has a limit on steps. The former also prints the whole value for each alternative
+that fails, so a schema of a few kilobytes keeps it busy for seconds.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ A format has `parse(data: bytes, mime: str) -> Document`, which raises `Refusal`
 
 Most formats are parsed here, since the libraries anydoc and calamine change numbers, or show deleted and hidden text as valid.
 Each module names the cases for its format, and lists the parts that it does not read in `left_out`.
+
+Other converters are wrong too. undoc 0.27 and xberg 1.5 show the hidden text of a `docx`, and docling-rs 2.52 the
+deleted text of a `doc`. office-oxide 0.1.15 shows text that a style hides in a `doc`, and drops check boxes and the numbers of
+clauses. All four read the code 00042 in a sheet as 42, and 10³ as 103.
 """
 
 from __future__ import annotations

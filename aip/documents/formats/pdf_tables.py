@@ -7,6 +7,9 @@ wrapped text.
 One header can span several columns, but its text is often narrower than those columns. The span is inferred from nearby ruling
 lines, or from repeated column names below the header. A table gets a warning in `Table.doubts` if a span remains unclear or the
 cells do not line up.
+
+pdfplumber 0.11 needs a setting that suits the table. With the best of four for each page, it put every amount of the tests'
+generated statements into its row and column on 29 of 100 pages.
 """
 
 from __future__ import annotations
