@@ -76,7 +76,7 @@ class WaitingWork:
     async def _of_runs(self) -> AsyncIterator[Waiting]:
         spent = [budget for budget in await self._orchestrator.budgets() if budget["state"] == "spent"]
         runs = self._open_runs = await self._runs.read()
-        rows = (row for run in runs for row in waiting.of_run(run, "", lambda *_: False, ()))
+        rows = (row for run in runs for row in waiting.of_run(run, "", lambda _: lambda *_: False, ()))
         for wait in await self._warned([row for row in rows if row["kind"] in KINDS]):
             yield wait
         for run in runs:
