@@ -51,7 +51,7 @@ from aip.compute.sandbox import (
 )
 from aip.compute.working_copy import working_copy
 from aip.errors import DeadlineExceeded, Unavailable, UnknownCapability
-from aip.runtime.terms import PLAIN, Approval, Terms
+from aip.runtime.terms import PLAIN, WAIT_S_MAX, Approval, Terms
 
 from .records.pool import SANDBOXED, SANDBOXED_REENTRANT
 
@@ -83,6 +83,8 @@ class KnownCapability(BaseModel):
     once_per: tuple[str, ...] = ()
     once_as: str = ""
     may_repeat: bool = False
+    slow_step_s: float = Field(default=0, ge=0, le=WAIT_S_MAX)
+    step_timeout_s: float = Field(default=0, ge=0, le=WAIT_S_MAX)
 
 
 class KnownManifest(BaseModel):
@@ -203,6 +205,8 @@ class Sandboxed(Agent):
             once_per=spec.once_per,
             once_as=spec.once_as,
             may_repeat=spec.may_repeat,
+            slow_step_s=spec.slow_step_s,
+            step_timeout_s=spec.step_timeout_s,
         )
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:

@@ -27,6 +27,7 @@ from aip.models.routing.model_calls import ModelCalls
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, BreakerState
 from aip.orchestration.budget import BudgetCheck
 from aip.results.agents import AgentView, BreakerView
+from aip.results.status import SlowStep
 from aip.runtime.agent_error import FAILURES
 from aip.runtime.delivery.peer_identity import PeerIdentity
 from aip.runtime.delivery.placement import Membership, Placement
@@ -327,6 +328,7 @@ class CellProcess(Process):
                 refuses_ungoverned=bool(self.pool.refuses_ungoverned),
                 has_plan_rules=bool(self.pool.has_plan_rules),
                 repeated_tools=self.pool.tools_to_repeat,
+                step_limits_s=self.pool.step_limits_s or (0, 0),
                 release=Path(config["code_root"] if is_sandboxed(entry) else self._code_root).name,
                 before_import=self._enter_environment,
                 reproduction="aip plan check --clean-env plan.yaml"
@@ -399,6 +401,11 @@ class CellProcess(Process):
     async def _agent(self, address: str) -> AgentView | None:
         activation = self.cell.host.agents.get(address)
         return None if activation is None else activation.describe(self.name)
+
+    @handles(CellClient.slow_steps)
+    async def _slow_steps(self, limit: int, message: str = "") -> list[SlowStep]:
+        steps = (watch.view() for watch in self.cell.services.slow_steps)
+        return list(islice((step for step in steps if message in ("", step["message"])), limit))
 
     @handles(CellClient.overrun)
     async def _overrun(self) -> list[str]:

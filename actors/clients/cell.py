@@ -13,6 +13,7 @@ from ..ipc.request import Client, Encoded, at_most_once, idempotent
 
 if TYPE_CHECKING:
     from aip.results.agents import AgentView, BreakerView
+    from aip.results.status import SlowStep
     from aip.runtime.state.canary import Tally
     from aip.runtime.state.update_verdict import Outcomes
 
@@ -49,6 +50,10 @@ class CellClient(Client):
 
         If `is_last` is set, also disconnect the clients that are streaming this text.
         """
+
+    @idempotent
+    async def slow_steps(self, limit: int, message: str = "") -> list[SlowStep]:
+        """Return the steps that have been slow the longest, of all work or of one message."""
 
     @idempotent
     async def breakers(self) -> list[BreakerView]:

@@ -347,6 +347,10 @@ class OrchestratorClient(Client):
         """Return the id of a plan's latest run that is no rehearsal, or "" if none is stored."""
 
     @idempotent
+    async def not_started(self) -> dict[str, str]:
+        """Return why each run has failed to start that is being tried again."""
+
+    @idempotent
     async def slots_of(self, run: str) -> SlotBid | None: ...
 
     @idempotent

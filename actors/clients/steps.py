@@ -14,6 +14,7 @@ from aip.runtime.batcher import Batcher
 from aip.runtime.transcripts.client_calls import CallActed, CallEnded, CallRecord, ClientCall
 from aip.runtime.transcripts.transcript import State, Work
 
+from ..ipc.link import PACKET_BYTES_MAX
 from ..ipc.request import idempotent
 from .shard import ShardClient
 
@@ -120,4 +121,5 @@ class ShardSteps(ShardClient):
                 from_record(answer.error) if answer.error else answer for answer in await self.steps(requests)
             ]
 
-        return Batcher(send, gather_s=lambda: self.gather_s)
+        # A large entry goes into a file and not into the journal, so it only has to fit a packet.
+        return Batcher(send, gather_s=lambda: self.gather_s, request_bytes_max=PACKET_BYTES_MAX - 2**20)

@@ -53,8 +53,8 @@ OnRefusal = Callable[[PeerNotAuthenticated], None]
 
 _HEAD = struct.Struct("<IQBB")
 REQUEST, ANSWER, FAIL, CHALLENGE, PROOF, GOAWAY = range(6)
-# A larger packet is invalid. The limit is generous: a packet carries at most one frame of messages, of up to 16 MiB.
-PACKET_BYTES_MAX = 64 * 2**20
+# A larger packet is invalid. A frame of messages has up to 16 MiB, and a page of a transcript with a step's result up to 80.
+PACKET_BYTES_MAX = 96 * 2**20
 # How long running requests may continue after the endpoint starts to close. That is enough to acknowledge received messages,
 # but not to finish a long poll.
 LAST_ANSWERS_S = 0.05

@@ -125,7 +125,7 @@ async def keep_watching(
     patience: Callable[[Pulse], Patience],
     on_frozen: Callable[[Pulse, float], object],
 ) -> None:
-    silences = Silences(patience, _activity)
+    silences = Silences(patience, living_activity)
     while True:
         await next_tick(LOOK_EVERY_S)
         try:
@@ -137,7 +137,7 @@ async def keep_watching(
             on_frozen(pulse, silent_s)
 
 
-def _activity(pulse: Pulse) -> Activity | None:
+def living_activity(pulse: Pulse) -> Activity | None:
     return activity_of(pulse.pid, pulse.thread) if is_alive(pulse) else None
 
 

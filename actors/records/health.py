@@ -13,6 +13,7 @@ from __future__ import annotations
 import mmap
 import os
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -26,7 +27,7 @@ from aip.base.system.listing import LITTER, files_in
 
 # After the sequence counter: beat_ns, pid, generation, agents, turns, waiting, calls
 _COUNTS = struct.Struct("<QQQQQQQ")
-_BEAT, _OWNER, _BIRTH, _THREAD = 1, 8, 9, 10  # Indexes of 64-bit words in the page.
+_BEAT, _OWNER, _BIRTH, _THREAD, _DEBUGGER = 1, 8, 9, 10, 11  # Indexes of 64-bit words in the page.
 _TEXT_AT = 128
 _TEXT_BYTES = 1024
 _RUN_BYTES = 128
@@ -67,6 +68,7 @@ class Pulse:
     beat_ns: int
     blocked_by: str = field(default="", compare=False)
     working_on: str = field(default="", compare=False)
+    has_debugger: bool = field(default=False, compare=False)  # Whether one runs inside the interpreter.
 
     @property
     def is_starting(self) -> bool:
@@ -124,6 +126,10 @@ class HealthPage:
         _COUNTS.pack_into(self._page, 8, now_ns, pid, generation, agents, turns, waiting, calls)
         self._words[0] = self._sequence
         self._words[_THREAD] = threading.get_native_id()
+        # The debuggers of VS Code and PyCharm, which are built on pydevd, suspend all threads at a breakpoint.
+        self._words[_DEBUGGER] = "pydevd" in sys.modules or bool(
+            sys.monitoring.get_tool(sys.monitoring.DEBUGGER_ID)
+        )
 
     def touch(self) -> None:
         """Renew the heartbeat of a loop that is busy but not blocked. The watchdog's thread calls this."""
@@ -156,7 +162,15 @@ class HealthPage:
         words = self._words
         if not (pid := words[_OWNER]):
             return None
-        return Pulse(self.name, pid, words[_BIRTH], words[_THREAD], words[_BEAT], *self._texts())
+        return Pulse(
+            self.name,
+            pid,
+            words[_BIRTH],
+            words[_THREAD],
+            words[_BEAT],
+            *self._texts(),
+            bool(words[_DEBUGGER]),
+        )
 
     def _texts(self) -> tuple[str, str]:
         """Return the agent that blocks the loop, and the run whose step the process is executing."""

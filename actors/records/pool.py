@@ -107,6 +107,8 @@ class PoolSpec(msgspec.Struct, frozen=True):
     # The fields of the plan's `Environment` (`aip/compute/environment.py`).
     environment: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     api_version: str | msgspec.UnsetType = msgspec.UNSET  # See `salt`.
+    # The plan's `slow_step` and `step_timeout`, with 0 for one that it lacks.
+    step_limits_s: tuple[float, float] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def salt(self) -> dict[str, Any]:

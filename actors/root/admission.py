@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -22,6 +23,7 @@ from aip.governance.projects.quota import PoolAgents
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED, by_release
 from aip.orchestration.stored_runs import ADMISSION, has_begun, last_view
 from aip.results.platform import SlotBid
+from aip.runtime.backoff import Backoff
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.ports import PlanKeys
 from aip.runtime.state.version_routing import ALL
@@ -52,7 +54,8 @@ from .schedules import Schedules
 from .slot_markets import Money, SlotMarkets, Start
 from .spreading import node_slots
 
-START_AGAIN_S = 1.0  # The delay before retrying a start that failed on a full disk.
+START_AGAIN = Backoff(initial_s=1.0, max_s=30.0)  # The pauses between the failed starts of a run.
+ERROR_CHARS_MAX = 1_000
 # How long a submission waits for its run to start, if the process for the run is already up. This saves the client from
 # polling.
 STARTED_WITHIN_S = 1.0
@@ -86,6 +89,8 @@ class Runs:
         self._home, self._active = home, self.declarations.active
         self._waking: set[str] = set()  # Passivated runs that were woken but have not started yet.
         self._locked_down: set[str] = set()  # Active runs that could not start because of a kill order.
+        self._start_errors: dict[str, str] = {}  # Why the latest start of an active run has failed.
+        self._retrying: set[str] = set()  # The runs that have a task which starts them again.
         self._epoch = 0  # The kill order epoch at the last check for revoked orders.
 
     async def keep(self) -> None:
@@ -373,21 +378,44 @@ class Runs:
             # The run may have added pools, so send the current list of pools and cells to the other processes.
             self.process.task(self.pools.membership.publish_changes())
         except (AIPError, OSError) as error:
-            if is_no_room(error):
-                self.process.task(self._start_later(run))
-            elif isinstance(error, AIPError):
-                if isinstance(error, Killed):
-                    self._locked_down.add(run)
-                self.process.feed.note("run.not_started", run, {"error": error.message[:1000]})
-            else:
-                raise
+            self._note_failed_start(run, error)
             return
+        self._start_errors.pop(run, None)
         await self.supervisors.start(spec, journal_bytes)
 
-    async def _start_later(self, run: str) -> None:
-        await asyncio.sleep(START_AGAIN_S)
-        if run in self._active:
-            await self._start(run)
+    def _note_failed_start(self, run: str, error: AIPError | OSError) -> None:
+        """Have a run started again: after a kill order when that is lifted, and after any other error in a while."""
+        text = (error.message if isinstance(error, AIPError) else str(error))[:ERROR_CHARS_MAX]
+        if self._start_errors.pop(run, None) != text and not is_no_room(error):
+            self.process.feed.note("run.not_started", run, {"error": text})
+        if isinstance(error, Killed):
+            self._locked_down.add(run)
+            return
+        self._start_errors[run] = text
+        if run not in self._retrying:
+            self._retrying.add(run)
+            self.process.task(self._start_again(run, is_no_room(error)))
+
+    async def _start_again(self, run: str, is_disk_full: bool) -> None:
+        try:
+            for failures in itertools.count(1):
+                await asyncio.sleep(START_AGAIN.pause_s(1 if is_disk_full else failures, self.process.rng))
+                if run not in self._active or run not in self._start_errors:
+                    return
+                await self._start(run)
+        finally:
+            self._retrying.discard(run)
+            self._start_errors.pop(run, None)
+
+    @handles(OrchestratorClient.not_started)
+    async def not_started(self) -> dict[str, str]:
+        errors = {
+            run: text for run, text in self._start_errors.items() if not self.supervisors.has_process(run)
+        }
+        errors |= {
+            run: str(error)[:ERROR_CHARS_MAX] for run, error in self.supervisors.start_errors().items()
+        }
+        return {run: text for run, text in errors.items() if run in self._active}
 
     @handles(OrchestratorClient.run_ended)
     async def _ended(

@@ -651,6 +651,7 @@ class Orchestrator(Process):
             "consensus": None if self.consensus is None else self.consensus.summary(),
             "slot_markets": self.runs.slot_markets.rows(),
             "active_runs": sorted(self._declarations.active),
+            "not_started": await self.runs.not_started(),
             "kill_orders": [msgspec.to_builtins(order) for order in self.kill_check.orders.standing.values()],
             "idle_stop_s": self._idle_stop_s,
             "epoch": self.membership.epoch,

@@ -130,6 +130,12 @@ class RunSupervisors:
     def has_process(self, run: str) -> bool:
         return run in self._runs
 
+    def start_errors(self) -> dict[str, Exception]:
+        """Return the error of each run whose process has failed at its latest start. Its supervisor tries again."""
+        return {
+            run: error for run, known in self._runs.items() for error in known.branch.start_errors.values()
+        }
+
     def starts_at_once(self, run: str) -> bool:
         """Return whether the run can start without waiting in a queue or for a new process."""
         supervised = self._runs.get(run)

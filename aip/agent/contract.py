@@ -24,7 +24,7 @@ from ..base.signatures import signature_of, text_if_unresolved
 from ..errors import AgentFailed, InvalidPayload, UsageError
 from ..runtime.agent_error import sendable
 from ..runtime.codec import as_json, unmarked
-from ..runtime.terms import OF_FUNCTIONS, PLAIN, Approval, Terms, check_once_name
+from ..runtime.terms import OF_FUNCTIONS, PLAIN, WAIT_S_MAX, Approval, Terms, check_once_name
 from .context import Context
 from .method_calls import guarded
 from .reservation import with_micro_dollars
@@ -47,6 +47,8 @@ class Mark:
     once_per: tuple[str, ...] = ()
     once_as: str = ""
     may_repeat: bool = False
+    slow_step_s: float = 0
+    step_timeout_s: float = 0
 
 
 @overload
@@ -66,6 +68,8 @@ def capability(
     once_per: str | Sequence[str] | None = None,
     once_as: str = "",
     may_repeat: bool = False,
+    slow_step_s: float | None = None,
+    step_timeout_s: float | None = None,
 ) -> Callable[[F], F]: ...
 def capability(
     function: Any = None,
@@ -81,6 +85,8 @@ def capability(
     once_per: str | Sequence[str] | None = None,
     once_as: str = "",
     may_repeat: bool = False,
+    slow_step_s: float | None = None,
+    step_timeout_s: float | None = None,
 ) -> Any:
     """Mark a method as a capability: `@capability`, or `@capability("domain.name", cost={"tool_calls": 1}, timeout_s=30)`.
 
@@ -102,6 +108,8 @@ def capability(
         once_as: The name of that key. By default it is `CLASS.CAPABILITY`, as in `account.collect`.
         may_repeat: Let a model call it again with equal arguments in one turn. The effects of such a call
             otherwise wait for an approval.
+        slow_step_s: Seconds after which a `ctx.step` is listed as slow. The default is the plan's `slow_step`, or 30.
+        step_timeout_s: Seconds after which a `ctx.step` is tried again. The default is the plan's `step_timeout`, or 600.
 
     Raises:
         UsageError: The name is taken, or the method is unsupported. A method must not have `*args`, `**kwargs` or positional-only
@@ -122,6 +130,21 @@ def capability(
         raise UsageError(f"once_per={once_per!r} names no arguments", hint='write once_per="order_id"')
     if may_repeat and fields:
         raise UsageError("may_repeat=True conflicts with once_per", hint="leave one of them out")
+    for option, seconds in (("slow_step_s", slow_step_s), ("step_timeout_s", step_timeout_s)):
+        if seconds is not None and not (type(seconds) in (int, float) and 0 < seconds <= WAIT_S_MAX):
+            raise UsageError(
+                f"{option}={seconds!r} is not a number of seconds above 0 and up to a year",
+                hint=f"write {option}=120",
+            )
+    if (slow_step_s or step_timeout_s) and not durable:
+        raise UsageError(
+            "slow_step_s and step_timeout_s are for the steps of durable work", hint="add durable=True"
+        )
+    if step_timeout_s and effect:
+        raise UsageError(
+            "step_timeout_s conflicts with effect=True, since an effect is never tried again",
+            hint="limit the whole effect with timeout_s",
+        )
     once = cast(tuple[str, ...], fields), once_as and check_once_name(once_as)
 
     def mark(method: Any) -> Any:
@@ -139,6 +162,8 @@ def capability(
             approval,
             *once,
             bool(may_repeat),
+            slow_step_s or 0,
+            step_timeout_s or 0,
         )
         return guarded(method)
 
@@ -208,6 +233,8 @@ class Capability:
             once_per=mark.once_per,
             once_as=once_as,
             may_repeat=mark.may_repeat,
+            slow_step_s=mark.slow_step_s,
+            step_timeout_s=mark.step_timeout_s,
         )
         return cls(
             name, method, kind, doc, mark.cost, mark.timeout_s, context_parameter, owner, offered_as, terms

@@ -303,7 +303,7 @@ def _record(facts: Facts) -> Finding:
         names = ", ".join(f"{name} for {silent_s:.0f} s" for name, silent_s in facts.silent)
         hint = "a frozen process is replaced within 45 s; if it stays silent, look at the machine's load and disk"
         if facts.is_embedded:
-            hint = "nothing replaces them: if they stay silent, end the worker that holds the platform"
+            hint = "another worker takes over from a frozen one; if they stay silent, end the worker that holds the platform"
         return Finding("platform", Status.WARN, f"processes of the platform are silent: {names}", hint)
     text = {
         "running": "a platform is running",

@@ -492,6 +492,7 @@ def _lines(shown: Json) -> Iterator[str]:
         ("arguments", shown["arguments"]),
         ("answer", shown["answer"]),
         *(("left out", gap) for gap in shown.get("left_out", ())),
+        *(("slow", text.slow_step(step)) for step in shown.get("slow_steps", ())),
         ("waits" if shown["state"] in ("held", "scheduled") else "error", error.get("message")),
     ]
     if clean_up := shown.get("clean_up"):

@@ -328,12 +328,15 @@ def _end_consoles(session: Session) -> None:
 def status(session: Session) -> None:
     """Show the platform's processes, nodes and runs, and their cost.
 
-    Also shows each service's backlog, the supervision tree and the kill orders in force. A node that does not respond is shown
-    with its last values. Exit code 7 if no platform is running.
+    Also shows each service's backlog, slow steps, the supervision tree and the kill orders in force. A node that does not
+    respond is shown with its last values. Exit code 7 if no platform is running.
     """
     with session.platform() as platform:
         report = platform.status()
     show_value(session, report, lambda: show_status(session, report))
+
+
+SLOW_STEPS_SHOWN = 10
 
 
 def show_status(session: Session, status: Json) -> None:
@@ -357,6 +360,12 @@ def show_status(session: Session, status: Json) -> None:
         write("killed", f"{order.get('target')} by {order.get('by')}: {order.get('reason')}")
     for alert in status.get("failing_updates") or ():
         session.write(text.line(f"failing  {alert}", text.BLOCK_CHARS_MAX))
+    for run, why in (status.get("not_started") or {}).items():
+        write("failing", f"{run} has not started, and is tried again: {why}")
+    for step in (slow := status.get("slow_steps") or ())[:SLOW_STEPS_SHOWN]:
+        session.write(text.line(f"slow     {text.slow_step(step)}", text.BLOCK_CHARS_MAX))
+    if len(slow) > SLOW_STEPS_SHOWN:
+        write("slow", "and more steps; `aip status -o json` has the oldest hundred")
     for node, ahead_s in (status.get("clocks_off") or {}).items():
         relation = "ahead of" if ahead_s > 0 else "behind"
         off = f"{node} is {text.duration(abs(ahead_s))} {relation} the control node"

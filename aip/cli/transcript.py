@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -156,7 +157,7 @@ class _Page:
             yield from self._said("because", request["why"])
         for step in found["steps"]:
             yield ""
-            yield from self._step(step)
+            yield from self._step(step, len(found["attempts"]) if found["state"] == "running" else 0)
         yield ""
         yield found["state"]
         yield from self._outcome(found, "answer")
@@ -168,11 +169,15 @@ class _Page:
                 if attempt["parted"]:
                     yield from self._said("parted", attempt["parted"])
 
-    def _step(self, step: Json) -> Iterator[str]:
+    def _step(self, step: Json, running_attempt: int) -> Iterator[str]:
         name = ".".join(filter(None, (step["agent"], step["capability"]))) or step["name"]
         took = step["ended_at_s"] and text.duration(step["ended_at_s"] - step["started_at_s"])
         state = "dropped by a retry" if step["dropped"] else step["state"]
-        yield _joined(f"{step['number']:<3}", step["kind"], name, state, took or "", *_cost(step))
+        if state == "open" and step["attempt"] == running_attempt:
+            state = f"open for {text.duration(max(0.0, time.time() - step['started_at_s']))}"
+        yield _joined(
+            f"{step['number']:<3}", step["kind"], name, state, took or step.get("where", ""), *_cost(step)
+        )
         request, result = step["request"], step["result"]
         if step["kind"] == "model" and isinstance(request.get("messages"), list):
             for message in request["messages"]:

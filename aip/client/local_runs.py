@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from aip.actors.ipc.request import TIMEOUT_S
 from aip.actors.records.running import find
 
-from ..errors import PlatformUnavailable, UsageError
+from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..orchestration.machine.run_lifecycle import ENDED
 from ..orchestration.stored_runs import (
     admission_warnings,
@@ -44,6 +46,7 @@ CHANGES_PAUSE_S = 0.25  # The pause between two updates, since a person cannot r
 LEAVE_S = 1.0  # The maximum time until `views` notices that its reader has disconnected.
 # In these states a run waits for a person or for calls, and its process exits after a while.
 WAITING = frozenset({"held", "paused", "serving"})
+ASK_S = 2.0  # A run is shown even if the orchestrator does not say within this time whether it has failed to start.
 
 
 class StoredRuns(TaskReader):
@@ -106,6 +109,12 @@ class _Details(TypedDict, total=False):
     role: str
 
 
+def _not_started(stored: RunView, why: str) -> RunView:
+    if stored["state"] in ENDED:
+        return stored
+    return {**stored, "state": "accepted", "reason": f"it has failed to start, and is tried again: {why}"}
+
+
 class LiveRuns(StoredRuns):
     """Reads, follows and controls the runs of a running platform."""
 
@@ -127,7 +136,7 @@ class LiveRuns(StoredRuns):
             yield FOLLOW_EVERY_S  # Use a longer pause, since hundreds of readers may be polling at once.
 
     def run(self, run_id: str) -> RunView:
-        view = self._live(run_id, -1, 0.0) or stored_run(self._home, run_id)
+        view = self._live(run_id, -1, 0.0) or self._unless_failing(stored_run(self._home, run_id))
         if view["state"] in ENDED:
             return view
         from aip.actors.records.run_spec import ownership
@@ -136,6 +145,15 @@ class LiveRuns(StoredRuns):
         may_wait = ownership(self._home, run_id).demand.kinds or admission_warnings(self._home, run_id)
         slots = self._get(self._orchestrator.slots_of(run_id)) if may_wait else None
         return {**view, "slots": slots} if slots else view
+
+    def _unless_failing(self, stored: RunView) -> RunView:
+        """Return the stored view of a run that has no process, but not as at work if it has failed to start."""
+        if stored["state"] in ("accepted", "running", "serving"):
+            with suppress(PlatformUnavailable, TimeoutError):
+                errors = self._get(asyncio.wait_for(self._orchestrator.not_started(), ASK_S))
+                if why := errors.get(stored["run"]):
+                    return _not_started(stored, why)
+        return stored
 
     def _live(self, run_id: str, after: int, wait_s: float) -> RunView | None:
         return self._view_from(run_id, lambda run: run.view(after, wait_s))
@@ -173,8 +191,16 @@ class LiveRuns(StoredRuns):
         return self._index.rows_of(runs, self._short_views()) if runs else []
 
     def _short_views(self) -> Callable[[str], RunView | None]:
-        active = set(self._get(self._orchestrator.status())["active_runs"])
-        return lambda run_id: self._view_from(run_id, lambda run: run.short()) if run_id in active else None
+        status = self._get(self._orchestrator.status())
+        active, errors = set(status["active_runs"]), status["not_started"]
+
+        def short_view(run_id: str) -> RunView | None:
+            if run_id in errors:
+                with suppress(AIPError):  # The index lists an unreadable run as such.
+                    return _not_started(stored_run(self._home, run_id), errors[run_id])
+            return self._view_from(run_id, lambda run: run.short()) if run_id in active else None
+
+        return short_view
 
     @cached_property
     def _index(self) -> RunIndex:
@@ -189,7 +215,7 @@ class LiveRuns(StoredRuns):
             now = time.monotonic()
             if view is None:
                 last = last_view(self._home, run_id)
-                if last is not None and last["state"] in ENDED | WAITING:
+                if last is not None and self._unless_failing(last)["state"] in ENDED | WAITING:
                     yield last
                     return
                 if find(self._home) is None:
@@ -209,7 +235,9 @@ class LiveRuns(StoredRuns):
                 if not has_begun(self._home, run_id) and self._is_queued(run_id):
                     waiting_since = now
                 if now - waiting_since > TIMEOUT_S * 2:
-                    raise PlatformUnavailable(f"the process of run {run_id} did not restart")
+                    raise PlatformUnavailable(
+                        f"the process of run {run_id} did not restart", hint=f"see `aip run show {run_id}`"
+                    )
                 yield from self._pause(STARTING_POLL_S)
                 continue
             waiting_since, is_asleep = now, False

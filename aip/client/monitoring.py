@@ -13,7 +13,7 @@ from aip.actors.records.platform import HOLDER_RECORD, PlatformRecord
 from aip.actors.records.running import sockets_of
 
 from ..base.system.database_health import age_of
-from ..errors import NotFound, PlatformUnavailable
+from ..errors import AIPError, NotFound, PlatformUnavailable
 from ..storage import stores
 from .local_connection import LocalConnection
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aip.actors.clients.node import NodeTotals
 
     from ..results.agents import AgentView, BreakerView
-    from ..results.status import ServiceBacklog, Status
+    from ..results.status import ServiceBacklog, SlowStep, Status
     from ..telemetry.metrics import Measure
     from .connection import Connection
 
@@ -32,6 +32,7 @@ CELL_TIMEOUT_S = 2.0
 BROKER_TIMEOUT_S = 2.0  # A status must come even while the broker is down.
 # Long enough for a busy node to answer. A frozen or unreachable node delays a report by at most this time.
 NODE_TIMEOUT_S = 5.0
+SLOW_STEPS_MAX = 100
 
 
 def database_metrics(problem: PlatformUnavailable) -> dict[str, list[Measure]]:
@@ -81,6 +82,7 @@ class Monitor:
             ],
             "runs": self._platform._run_list.counts(),
             "backlog": self.backlog(),
+            "slow_steps": self.slow_steps(),
         }
         if database := LocalConnection._databases.get(home):
             report["database"] = database.status()
@@ -96,6 +98,24 @@ class Monitor:
             broker = BacklogClient(self._platform.peers, timeout_s=BROKER_TIMEOUT_S)
             return self._get(broker.backlog(tenant))
         return None
+
+    def slow_steps(self, message: str = "") -> list[SlowStep]:
+        """Return the oldest slow steps, of all work or of one message. The cells are asked at once, since one may hang."""
+        from aip.actors.clients.cell import CellClient
+
+        async def steps_of(name: str) -> list[SlowStep]:
+            with suppress(TimeoutError, AIPError):
+                async with asyncio.timeout(CELL_TIMEOUT_S):
+                    cell = CellClient(self._platform.peers, name, timeout_s=0.0)
+                    return await cell.slow_steps(SLOW_STEPS_MAX, message)
+            return []
+
+        async def of_cells() -> list[list[SlowStep]]:
+            return await asyncio.gather(*map(steps_of, names))
+
+        names = self._cells()
+        steps = [step for steps in self._get(of_cells()) for step in steps]
+        return sorted(steps, key=lambda step: -step["age_s"])[:SLOW_STEPS_MAX]
 
     def agents(self, run: str) -> list[AgentView]:
         return [agent for agents in self._each_cell(lambda cell: cell.agents(run)) for agent in agents]
@@ -119,13 +139,15 @@ class Monitor:
         """Send a request to every cell, and yield the responses. Client programs that run their own agents count as cells."""
         from aip.actors.clients.cell import CellClient
 
+        for name in (*self._cells(), *self._get(self._orchestrator.client_cells())):
+            with suppress(PlatformUnavailable):
+                yield self._get(ask(CellClient(self._platform.peers, name, timeout_s=CELL_TIMEOUT_S)))
+
+    def _cells(self) -> list[str]:
         pools = self._get(self._orchestrator.membership()).pools
         members = [cell.cell_id for pool in pools.values() for cell in pool]
         # The pools also list the processes of runs that serve calls. Keep only the cells.
-        cells = [name for name in members if name.startswith("cell-")]
-        for name in (*cells, *self._get(self._orchestrator.client_cells())):
-            with suppress(PlatformUnavailable):
-                yield self._get(ask(CellClient(self._platform.peers, name, timeout_s=CELL_TIMEOUT_S)))
+        return [name for name in members if name.startswith("cell-")]
 
     def node_reports(self) -> list[tuple[str, NodeTotals]]:
         """Request the metrics of all nodes concurrently, and return them with the nodes' names."""

@@ -51,7 +51,7 @@ _CODES = {
     "tool": "failed login_failed login_needed server_down server_lost server_unusable",
     "undelivered": """agent_lost agent_lost.sandbox agent_lost.workspace cancelled deadline deadline.open deadlock export
         facilitator fenced mailbox_full no_thread not_handled notification overtaken settlement
-        superseded updates upgraded""",
+        step_timeout superseded updates upgraded""",
     "user": """fence_changed home_key key_reused method not_canonical not_found port_taken
         recovery_share unavailable unavailable.extra unavailable.image unavailable.node
         unavailable.sandbox unavailable.sandbox_down usage usage.ambiguous_address

@@ -346,6 +346,8 @@ class Plan:
     refuses_ungoverned: bool = False
     # The tools of agent frameworks that are safe to repeat after a crash or an error (`repeat_framework_tools`).
     repeated_tools: tuple[str, ...] | None = None
+    # `slow_step` and `step_timeout`, with 0 for one that the plan lacks; None if it has neither.
+    step_limits_s: tuple[float, float] | None = field(default=None, kw_only=True)
     shows_approvers_steps: bool = False  # True for `approvers_see: steps`.
     environment: EnvironmentSpec | None = None
     chat_approvals: str = "blocking"

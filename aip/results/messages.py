@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Literal, NotRequired, TypedDict
 
+from .status import SlowStep
+
 
 class MessageRow(TypedDict):
     """A message as lists show it. `message` is its id."""
@@ -85,6 +87,7 @@ class MessageView(MessageRow):
     retried_as: NotRequired[str]  # The id of the message that retries this one.
     # Sentences that describe the parts of the message's files that the model did not get.
     left_out: NotRequired[list[str]]
+    slow_steps: NotRequired[list[SlowStep]]  # The steps of its running work that take long.
 
 
 class WatchedMessage(MessageView):

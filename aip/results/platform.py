@@ -55,6 +55,7 @@ class PlatformStatus(TypedDict):
     consensus: ConsensusSummary | None
     slot_markets: dict[str, dict[str, int]]
     active_runs: list[str]
+    not_started: dict[str, str]
     kill_orders: list[dict[str, Any]]
     idle_stop_s: float
     epoch: int

@@ -39,6 +39,24 @@ class ServiceBacklog(Backlog):
     agents: dict[str, Backlog]
 
 
+class SlowStep(TypedDict):
+    """A `ctx.step` that is still running, `age_s` after the line `where` has begun it.
+
+    `timeout_s` is its limit, or None if it is within an effect and so is not tried again. `run` and `message` may be "".
+    """
+
+    step: str
+    where: str
+    age_s: float
+    timeout_s: float | None
+    agent: str
+    capability: str
+    project: str
+    run: str
+    message: str
+    transcript: str
+
+
 class DatabaseStatus(TypedDict):
     """The database that has the state, and its lease, which is `held`, `expired` or `released`. `holder` has or had it.
 
@@ -56,7 +74,7 @@ class Status(TypedDict):
     """A platform's status.
 
     `runs` counts runs by state. `backlog` lists the services that have open messages, and is None if the broker does not answer.
-    A gateway shows the optional keys only to admins of the owner's project.
+    `slow_steps` has the oldest hundred. A gateway shows the other optional keys only to admins of the owner's project.
     """
 
     platform_id: str
@@ -68,6 +86,7 @@ class Status(TypedDict):
     backlog: list[ServiceBacklog] | None
     checks: list[str]
     kill_orders: list[dict[str, Any]]
+    slow_steps: NotRequired[list[SlowStep]]
     not_ready: NotRequired[dict[str, str] | None]
     tree: NotRequired[ProcessTree]
     processes: NotRequired[list[ProcessCost]]
@@ -80,6 +99,7 @@ class Status(TypedDict):
     database: NotRequired[DatabaseStatus]
     slot_markets: NotRequired[dict[str, dict[str, int]]]
     active_runs: NotRequired[list[str]]
+    not_started: NotRequired[dict[str, str]]  # Why each run has failed to start that is being tried again.
     epoch: NotRequired[int]
     is_guest: NotRequired[bool]
     is_embedded: NotRequired[bool]

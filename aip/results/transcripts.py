@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 
 class TranscriptSummary(TypedDict):
@@ -74,6 +74,7 @@ class StepView(TypedDict):
     # Each has `question`, `approvers`, `asked_at_s`, `by`, the `comment` of a denial, and a `decision`: `waiting`, `approved`,
     # `denied` or `expired`.
     approvals: list[dict[str, Any]]
+    where: NotRequired[str]  # The author's line that has begun the step, while the step is `open`.
 
 
 class TranscriptView(TranscriptSummary):

@@ -36,8 +36,13 @@ class Batcher(Generic[Request, Answer]):
         send: Callable[[list[Request]], Awaitable[Sequence[Answer | AIPError]]],
         size_bytes: Callable[[Any], int] = len,
         gather_s: Callable[[], float] = float,
+        request_bytes_max: int = MESSAGE_BYTES_MAX,
     ) -> None:
-        """`gather_s` returns how long to wait after each batch, for connections on which each message is expensive."""
+        """`gather_s` returns how long to wait after each batch, for connections on which each message is expensive.
+
+        A request may have `request_bytes_max`. If that exceeds the limit of a batch, such a request is sent alone.
+        """
+        self._request_bytes_max = request_bytes_max
         self._gather_s = gather_s
         self._send = send
         self._size_bytes = size_bytes
@@ -49,8 +54,8 @@ class Batcher(Generic[Request, Answer]):
 
     def submit(self, request: Request) -> asyncio.Future[Answer]:
         """Queue a request and return a future for its answer. The future fails if the request or its whole batch fails."""
-        if (size_bytes := self._size_bytes(request)) > MESSAGE_BYTES_MAX:
-            raise InvalidPayload(f"request too large: {size_bytes} bytes, limit {MESSAGE_BYTES_MAX}")
+        if (size_bytes := self._size_bytes(request)) > self._request_bytes_max:
+            raise InvalidPayload(f"request too large: {size_bytes} bytes, limit {self._request_bytes_max}")
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self._waiting.append((request, answer))
         if self._sending is None:

@@ -9,6 +9,9 @@ shortly before its deadline. Both errors name the agents that hold the threads.
 A hanging capability must not block other capabilities (O3). So each capability also has a thread limit of its own. After
 `OVERDUE_S` seconds, a running call counts against that limit alone. Once a capability has `LEFT_EACH_MAX` abandoned threads,
 its calls are refused.
+
+Each attempt at a `ctx.step` that hangs abandons another thread (`durable/slow_steps.py`). So these threads have far higher limits
+of their own, and never keep an effect or a synchronous capability from a thread.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ T = TypeVar("T")
 LEFT_MAX = 64  # The maximum number of abandoned threads. Each keeps its stack and its objects in memory.
 # The maximum number of abandoned threads per capability. With default limits, one capability cannot reach `LEFT_MAX` alone.
 LEFT_EACH_MAX = 32
+LEFT_STEPS_MAX, LEFT_STEPS_EACH_MAX = 1_024, 512  # The same two limits for the threads of steps.
 NOT_BEGUN = "aip_not_begun"  # The attribute of a cancellation that has found an effect waiting for a thread.
 OVERDUE_S = 5.0
 # A call that has run for `OVERDUE_S` stops counting against the cell's thread limit. At most this many calls are exempt.
@@ -53,7 +57,9 @@ ADMIT_EFFECT = contextvars.ContextVar[Callable[[], None] | None]("aip_admit_effe
 
 def executor_of(limits: Limits) -> ThreadPoolExecutor:
     """Create a thread pool with extra room for overdue and abandoned threads."""
-    return ThreadPoolExecutor(limits.threads_max + OVERDUE_MAX + LEFT_MAX, thread_name_prefix="capability")
+    return ThreadPoolExecutor(
+        limits.threads_max + OVERDUE_MAX + LEFT_MAX + LEFT_STEPS_MAX, thread_name_prefix="capability"
+    )
 
 
 class Tasks:
@@ -143,6 +149,7 @@ class NoThread(Undelivered):
 class _ThreadJob:
     turn: RunningTurn | None
     own_places: asyncio.Semaphore  # The thread slots of the job's capability.
+    is_step: bool = False
     left: bool = False
 
 
@@ -184,6 +191,7 @@ class Threads:
         check: Callable[[], None] | None = None,
         *,
         is_effect: bool = True,
+        is_step: bool = False,
     ) -> T:
         """Run `action` in a thread. The action's log lines and prints are attributed to `turn`.
 
@@ -198,7 +206,7 @@ class Threads:
         capability = ("", "") if turn is None else (type_of(turn.agent), turn.envelope.capability)
         if (own_places := self._own_places.get(capability)) is None:
             own_places = self._own_places[capability] = asyncio.Semaphore(self._limit)
-        work = _ThreadJob(turn, own_places)
+        work = _ThreadJob(turn, own_places, is_step)
         context = contextvars.copy_context()
         before_action = _not_begun if is_effect and check is not None else nullcontext
 
@@ -254,9 +262,10 @@ class Threads:
             self._places.release()
 
     def _check_left(self, work: _ThreadJob) -> None:
-        left = [job for job in list(self._at_work) if job.left]
+        left = [job for job in list(self._at_work) if job.left and job.is_step == work.is_step]
         same_capability = [job for job in left if job.own_places is work.own_places]
-        for held, most in ((left, LEFT_MAX), (same_capability, LEFT_EACH_MAX)):
+        limits = (LEFT_STEPS_MAX, LEFT_STEPS_EACH_MAX) if work.is_step else (LEFT_MAX, LEFT_EACH_MAX)
+        for held, most in zip((left, same_capability), limits, strict=True):
             if len(held) >= most:
                 raise NoThread(
                     f"no thread is free: {len(held)} threads are still held by calls that were given up, "

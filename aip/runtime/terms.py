@@ -201,6 +201,9 @@ class Terms:
     may_repeat: bool = (
         False  # Whether an equal call acts again without an approval (`state/repeat_table.py`).
     )
+    # When a `ctx.step` is listed, and when it is tried again (`durable/slow_steps.py`). With 0, the plan decides.
+    slow_step_s: float = 0
+    step_timeout_s: float = 0
 
     @property
     def is_guarded(self) -> bool:
@@ -215,6 +218,8 @@ class Terms:
             "once_per": [*self.once_per],
             "once_as": self.once_as,
             "may_repeat": self.may_repeat,
+            "slow_step_s": self.slow_step_s,
+            "step_timeout_s": self.step_timeout_s,
         }
         flags = {name: value for name, value in options.items() if value}
         return flags if self.approval is None else {**flags, "approval": self.approval.as_json()}

@@ -184,6 +184,7 @@ async def platform(
                 settings.refuses_ungoverned if ungoverned is None else ungoverned == "refuse"
             )
             kind.repeated_tools = kind.repeated_tools if repeated is None else repeated
+            kind.step_limits_s = settings.step_limits_s or kind.step_limits_s
         if policy is None and (settings.untrusted or settings.rules):
             from ..governance.policy.rollout import shipped
 

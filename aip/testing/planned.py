@@ -49,6 +49,7 @@ def opened(
             bool(plan.serves),
             _rules_of(plan, path, kinds, policy),
             _service_of(plan, kinds),
+            plan.step_limits_s,
         )
         yield kinds, settings
     finally:

@@ -16,3 +16,4 @@ class Settings(NamedTuple):
     is_service: bool = True  # In a service, each address is a separate conversation.
     rules: bytes = b""  # The encoded `PlanRules`.
     service: Service | None = None  # The plan's agents, for the resolver of addresses.
+    step_limits_s: tuple[float, float] | None = None

@@ -278,6 +278,21 @@ def activity_of(pid: int, thread: int = 0) -> Activity | None:
     return None
 
 
+def is_traced(pid: int) -> bool:
+    """Return whether a debugger such as gdb or lldb is attached to a process. Raises `OSError` if that is not known."""
+    if is_linux():
+        return b"\nTracerPid:\t0\n" not in Path(f"/proc/{pid}/status").read_bytes()
+    import subprocess
+
+    shown = subprocess.run(["/bin/ps", "-o", "stat=", "-p", str(pid)], capture_output=True, check=False)  # noqa: S603
+    return b"X" in shown.stdout
+
+
+def has_own_processes_in_view() -> bool:
+    """Return whether /proc numbers the processes as this process's signals do. It may belong to another PID namespace."""
+    return not is_linux() or os.readlink("/proc/self") == str(os.getpid())
+
+
 def boot_id() -> str:
     """Return a text that differs between machines, and after each restart of a machine."""
     with contextlib.suppress(OSError):

@@ -19,6 +19,7 @@ from __future__ import annotations
 import json
 import re
 import time
+from collections.abc import Mapping
 from typing import Any
 
 LINE_CHARS_MAX = 400  # Longer text is truncated; `-o json` prints it in full.
@@ -119,6 +120,14 @@ def count(number: int, noun: str) -> str:
 def moment(at_s: float | None) -> str:
     """Format a timestamp in this machine's time zone. None gives ""."""
     return "" if at_s is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_s))
+
+
+def slow_step(step: Mapping[str, Any]) -> str:
+    """Describe a `SlowStep` in one line."""
+    place = f" at {step['where']}" if step["where"] else ""
+    limit = f"limit {duration(step['timeout_s'])}" if step["timeout_s"] else "within an effect"
+    what = f"step {step['step']} of {step['agent']}.{step['capability']}{place}"
+    return f"{what}, for {duration(step['age_s'])} ({limit}): aip transcript show {step['transcript']}"
 
 
 def clock_time(at_s: float) -> str:

@@ -43,6 +43,7 @@ class AgentOperations:
             "project": name,
             "runs": counts,
             "backlog": full["backlog"] and [row for row in full["backlog"] if row["project"] == name],
+            "slow_steps": [step for step in full.get("slow_steps", ()) if step["project"] == name],
             "agents": len(await self.perform(AgentOperations.agents)),
             "kill_orders": [order for order in full["kill_orders"] if _concerns(order["target"], name)],
         }

@@ -47,6 +47,7 @@ REFUSALS = ("refused", "refused.queue_full", "refused.quota")
 ACCEPTED: dict[str, Any] = {"under": "message", "status": 202, "is_repeatable": True}
 RECONNECT_PAUSE_S = 0.5
 OUTCOME_WAIT_S = 5.0  # The broker holds one request no longer.
+SLOW_AFTER_S_MIN = 1.0
 
 
 class MessageOperations:
@@ -120,7 +121,16 @@ class MessageOperations:
     @operation("GET /messages/{message}", VIEW_AGENTS, wire=ID)
     async def message(self: Session, id: str) -> MessageView:
         """Return one message, with its arguments and the agent's answer, question or error."""
-        return _seen(self, await self.get(self.clients.broker.message(id, self.project, self.sender)))
+        view = _seen(self, await self.get(self.clients.broker.message(id, self.project, self.sender)))
+        # The cells are not asked about work that has only just begun, since clients poll for its end.
+        if (
+            view["state"] == "working"
+            and not self.sender
+            and time.time() - view["changed_at"] > SLOW_AFTER_S_MIN
+        ):
+            if steps := await self.blocking(lambda: self.platform._monitor.slow_steps(view["message"])):
+                view["slow_steps"] = steps
+        return view
 
     @operation("GET /messages/{message}/outcome", VIEW_AGENTS, wire=ID, is_exact=True, waits=True)
     async def _outcome(

@@ -314,6 +314,8 @@ def _spec(
                 inner = replace(inner, refuses_ungoverned=True)
             if inner.repeated_tools is None:
                 inner = replace(inner, repeated_tools=plan.repeated_tools)
+            if inner.step_limits_s is None:
+                inner = replace(inner, step_limits_s=plan.step_limits_s)
             if inner.serves:
                 message = f"{task.plan} has no tasks: a run of it serves calls and does not end"
                 hint = "submit it by itself, and call its agents"
@@ -784,6 +786,7 @@ def _pool_of(
         has_plan_rules=_has_plan_rules(agent, like) or msgspec.UNSET,
         refuses_ungoverned=bool(like and like.refuses_ungoverned) or msgspec.UNSET,
         repeated_tools=msgspec.UNSET if like is None or like.repeated_tools is None else like.repeated_tools,
+        step_limits_s=(like.step_limits_s if like else None) or msgspec.UNSET,
         **(OF_PLAN if isinstance(like, Plan) else like.salt if like else {}),
     )
     return _named(code, spec, project)

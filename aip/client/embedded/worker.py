@@ -4,7 +4,8 @@ One worker, the *holder*, has the data directory's lock and runs the platform. T
 
 Each worker has a thread that watches the holder. When the holder exits, the first worker of the newest release to get the lock
 takes over (`succession.py`). That worker starts the platform from the journals, and deploys its own imported code. A
-holder of an older release hands over when it is asked to. A forked child of a worker is only a client.
+holder of an older release hands over when it is asked to, and a frozen holder is ended (`frozen_holder.py`).
+A forked child of a worker is only a client.
 
 With a database, the holder may run on another machine. One worker of this machine then stands in for it (`actors/database`), so
 that the rules above hold unchanged.
@@ -23,13 +24,11 @@ from contextlib import ExitStack, suppress
 from dataclasses import astuple
 from typing import TYPE_CHECKING, ClassVar
 
-from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.launch.embedded import HostType, drop_inherited, holding, import_platform
 from aip.actors.launch.embedded_host import EmbeddedHost
 from aip.actors.launch.launcher import refuse_cache
 from aip.actors.records.frozen import SILENT_S, is_alive
-from aip.actors.records.health import read_pulses
 from aip.actors.records.platform import OutOfReach, PlatformRecord, read_record
 from aip.actors.records.running import find
 
@@ -54,6 +53,7 @@ from ..worker_roster import (
     short_hash,
 )
 from .application import Application, PlanSource, imported
+from .frozen_holder import HolderWatch, holders_pulses
 from .release import imported_files
 from .release_check import ReleaseCheck
 from .succession import Succession
@@ -162,13 +162,12 @@ class Worker:
 
     def _frozen_holder(self) -> PlatformUnavailable | None:
         """Return an error if another process on this machine holds the platform, and has no heartbeat."""
-        with suppress(OSError):
-            for pulse in read_pulses(self.home.platform / "health", [OrchestratorClient.process]):
-                if pulse.silent_s() > SILENT_S and pulse.pid != os.getpid() and is_alive(pulse):
-                    return PlatformUnavailable(
-                        f"process {pulse.pid} holds the platform in {self.home.root} and is frozen, so requests wait",
-                        hint="end that process, and another worker takes over",
-                    )
+        for pulse in holders_pulses(self.home):
+            if pulse.silent_s() > SILENT_S and is_alive(pulse):
+                return PlatformUnavailable(
+                    f"process {pulse.pid} holds the platform in {self.home.root} and is frozen, so requests wait",
+                    hint="a worker that can take over ends it after `limits.frozen_s`, unless a debugger is attached",
+                )
         return None
 
     def close(self) -> None:
@@ -348,7 +347,7 @@ class Worker:
 
     def _await_turn(self) -> None:
         """Stand by until the platform is free and no newer release claims it, or until this worker closes."""
-        succession, frozen = self._succession, None
+        succession, frozen, watch = self._succession, None, HolderWatch(self.home)
         succession.occupied(time.monotonic())
         while True:
             is_free = self._attachment is None or self._attachment.look()
@@ -364,6 +363,8 @@ class Worker:
                 _log.error("%s\n  %s", frozen, frozen.hint)
             if record is not None:
                 self._stand_by(record, is_outranked)
+                if not is_outranked:
+                    watch.look(record.in_force.frozen_s)
             if record is not None or not is_free:
                 succession.occupied(time.monotonic())
             elif not is_outranked:

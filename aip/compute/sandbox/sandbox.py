@@ -42,6 +42,7 @@ from ...errors import AIPError, InvalidPayload, PlanInvalid, to_record
 from ...runtime import codec
 from ...runtime.terms import ONCE_NAME, Approval
 from ...runtime.token_bucket import TokenBucket
+from ...runtime.transcripts.transcript import StepTimedOut
 from . import playback as played, wire
 from .confinement import Playback
 from .host_calls import HostCalls, trusted_error
@@ -231,6 +232,12 @@ class Sandbox:
     async def _cut(self, turn: _Turn) -> None:
         """Cancel a turn that its caller no longer waits for. If the turn does not stop in time, kill the process."""
         try:
+            if (
+                isinstance(getattr(turn_of(turn.ctx), "stopped", None), StepTimedOut)
+                and len(self._turns) == 1
+            ):
+                # The step may hang in one of the sandbox's few threads, which only the end of the process frees.
+                await self._end(wire.BrokenFrame("one of its steps has hung"))
             await self._send(wire.Cancel(turn.number))
             async with asyncio.timeout(CANCEL_S):
                 while isinstance(await turn.outcomes.get(), wire.Part):
@@ -415,6 +422,8 @@ class _Capability(msgspec.Struct):
         msgspec.UNSET
     )
     may_repeat: bool | msgspec.UnsetType = msgspec.UNSET
+    slow_step_s: Annotated[float, msgspec.Meta(gt=0)] | msgspec.UnsetType = msgspec.UNSET
+    step_timeout_s: Annotated[float, msgspec.Meta(gt=0)] | msgspec.UnsetType = msgspec.UNSET
     approval: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     calls: bool | msgspec.UnsetType = msgspec.UNSET
 

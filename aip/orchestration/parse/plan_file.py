@@ -59,6 +59,7 @@ from .reader import (
     Section,
     ValueType,
     choice,
+    duration,
     either,
     map_of,
     named,
@@ -141,6 +142,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if "transcripts" in found:
         labels[v.TRANSCRIPTS] = found.read("transcripts")
     base, limits = defaults(found), plan_limits(found)
+    slow_s, timeout_s = (found.read(key) if key in found else 0.0 for key in ("slow_step", "step_timeout"))
     inputs = {
         name: input_spec(reader, name, entry, found["inputs"].keys[name])
         for name, entry in (found.read("inputs", what="inputs") or {}).items()
@@ -188,6 +190,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         chat_approvals=found.read("chat_approvals"),
         rolls_back=found.read("on_failing_update") == "rollback",
         shows_approvers_steps=found.read("approvers_see") == "steps",
+        step_limits_s=(slow_s, timeout_s) if slow_s or timeout_s else None,
         repeated_tools=tuple(found.read("repeat_framework_tools"))
         if "repeat_framework_tools" in found
         else None,
@@ -752,6 +755,14 @@ PLAN = map_of(
             texts(v.TOOL_PATTERN_FORM, "write names of tools, such as search or get_*"),
             "These tools of agent frameworks are safe to run again after a crash or an error. `*` stands "
             "for any text. Without this key, none of them is repeated.",
+        ),
+        "slow_step": Key(
+            duration(), "A `ctx.step` that has not returned for this long is listed as slow.", "30s"
+        ),
+        "step_timeout": Key(
+            duration(),
+            "A `ctx.step` that has not returned for this long ends its attempt, and runs again in the next one.",
+            "10m",
         ),
         "env": Key(
             variables(v.VARIABLE_FORM, has_words=False),

@@ -4,19 +4,44 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 
 from ...errors import Cancelled, InvalidPayload
-from ..transcripts.transcript import EMBED, Entry, Request, State, Steps, TooManySteps, encode_entry
+from ...storage.settings import Limits
+from .. import codec
+from ..transcripts.transcript import (
+    EMBED,
+    Entry,
+    Request,
+    State,
+    StepEnded,
+    Steps,
+    TooManySteps,
+    encode_entry,
+)
 from .sequencer import Lane, Slot
 from .step_request import StepRequest
 
 # The size limit of one entry. It exceeds the message size limit, since a whole stream is stored as one entry.
 STEP_BYTES_MAX = 10 * 2**20
+# The result of a `ctx.step` is in no message, and may be this much larger. The store keeps it beside the transcript.
+RESULT_BYTES_MAX = 64 * 2**20
+_HEAD_BYTES = 1_024  # The room for the encoding, so that a text of exactly that size fits.
+_OF_RESULTS = Limits(payload_bytes_max=2**62)
 # The size limit of all entries of a piece of work. A replay loads them all into memory.
 WORK_BYTES_MAX = 256 * 2**20
+
+
+def encode_result(name: str, result: Any) -> bytes:
+    """Encode the result of the `ctx.step` with this name. Raises `InvalidPayload`."""
+    if len(data := codec.encode_exact(result, _OF_RESULTS)) > RESULT_BYTES_MAX + _HEAD_BYTES:
+        raise InvalidPayload(
+            f"the result of the step {name} is too large: {len(data):,} bytes, limit {RESULT_BYTES_MAX >> 20} MiB",
+            hint="return only what the work needs, or store the value within the step and return its path or key",
+        )
+    return data
 
 
 class References(Protocol):
@@ -45,11 +70,10 @@ class EntryWriter:
             data = encode_entry(entry)
         except UnicodeEncodeError as error:
             raise InvalidPayload(f"a step cannot be recorded: {error}") from None
-        if len(data) > STEP_BYTES_MAX or (
-            state == "running" and self._size_bytes + len(data) > WORK_BYTES_MAX
-        ):
+        most = STEP_BYTES_MAX + (RESULT_BYTES_MAX if isinstance(entry, StepEnded) else 0)
+        if len(data) > most or (state == "running" and self._size_bytes + len(data) > WORK_BYTES_MAX):
             raise TooManySteps(
-                f"a step of {len(data)} bytes cannot be recorded: the limits are {STEP_BYTES_MAX} bytes for one step, "
+                f"a step of {len(data)} bytes cannot be recorded: the limits are {most} bytes for one step, "
                 f"and {WORK_BYTES_MAX} bytes for all steps of a call, which has used {self._size_bytes}"
             )
         written = self._steps.append(self._id, self._attempt, self.count, data, state)

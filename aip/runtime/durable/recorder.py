@@ -259,6 +259,22 @@ class Recorder:
         """Add a transcript entry for a request that the agent's code made without passing through the guard."""
         self._writer.write(entry)
 
+    @property
+    def is_open(self) -> bool:
+        return not (self._writer.is_closed or self._sequencer.is_over)
+
+    def slot_of(self, asked: StepRequest) -> Slot:
+        """Return the slot of a step that runs a function."""
+        return self._lanes.parents[asked.origin.serial]
+
+    def note_running(self, asked: StepRequest) -> None:
+        """Record the start of a slow step now, instead of together with its outcome."""
+        if not (slot := self.slot_of(asked)).is_written:
+            self._writer.write_begun(slot, asked)
+
+    def give_up(self, asked: StepRequest, error: AIPError) -> None:
+        self._sequencer.give_up(self.slot_of(asked), error)
+
     async def drain(self) -> None:
         """Let the other tasks finish after the capability has raised. Interrupting an effect would leave its outcome unknown."""
         await self._sequencer.drain()

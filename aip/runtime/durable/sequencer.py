@@ -119,6 +119,7 @@ class Lane:
     unwritten: list[tuple[Slot, TimerFired]] = field(default_factory=list)
     has_departed: bool = False  # True once new steps have started before the replay has finished.
     place: float = 0  # The position of the latest delivered outcome.
+    left_s: float = -math.inf  # The loop's time at which the latest step or `ctx.sleep` has ended.
     is_impatient: bool = False  # True once a wait for busy code has timed out; no further wait is made.
 
     def insertion(self, index: int) -> float:
@@ -208,6 +209,8 @@ class Sequencer:
         lane.records.due.pop(slot.place, None)
         self._waits.pop(slot, None)
         del lane.slots[slot]
+        if slot.timer in ("", "wake"):
+            lane.left_s = self._loop.time()
         if not lane.slots:
             del self.lanes[lane]
 
@@ -309,10 +312,7 @@ class Sequencer:
         Raise `error` if the work finishes while the step is still blocked.
         """
         if not self.is_over:
-            self.move(slot, "parked")
-            slot.error, self._parked[slot] = error, None
-            slot.parked_s = min(slot.parked_s, self._loop.time())
-            self._is_frozen |= not isinstance(error, waits.WAITS)
+            self.give_up(slot, error)
             alarm = None if for_s is None else self._loop.call_later(for_s, self._give, slot)
             try:
                 await self._wait(slot)
@@ -321,6 +321,14 @@ class Sequencer:
                     alarm.cancel()
         if self.is_over:
             raise error
+
+    def give_up(self, slot: Slot, error: AIPError) -> None:
+        """Let the attempt end with `error` once no other step is at work, whether or not the step in `slot` still runs."""
+        self.move(slot, "parked")
+        slot.error, self._parked[slot] = error, None
+        slot.parked_s = min(slot.parked_s, self._loop.time())
+        self._is_frozen |= not isinstance(error, waits.WAITS)
+        self._start()
 
     def cancel_after_replay(self, top: Records, cancel: Callable[[], bool], outside_s: float) -> None:
         """Cancel the code once it is where it was stopped, which was `outside_s` after its last step at the latest."""

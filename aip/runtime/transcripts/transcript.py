@@ -115,9 +115,29 @@ class StepsLost(AIPError):
     retryable = True
 
 
+class StepTimedOut(Undelivered):
+    """A `ctx.step` has not returned within its `step_timeout`. The next attempt runs that step again."""
+
+    code = "undelivered.step_timeout"
+    retryable = True
+    default_hint = (
+        "give the step's connection a time-out of its own; if the step needs longer, raise the capability's "
+        "`step_timeout_s` or the plan's `step_timeout`"
+    )
+
+
 # After one of these errors, a step's outcome is unknown. The agent must not continue, since it might repeat the step under a
 # new idempotency key.
-CUT_OFF = (AgentLost, Fenced, PlatformUnavailable, Superseded, StepsLost, StepsDiverged, TooManySteps)
+CUT_OFF = (
+    AgentLost,
+    Fenced,
+    PlatformUnavailable,
+    Superseded,
+    StepsLost,
+    StepsDiverged,
+    StepTimedOut,
+    TooManySteps,
+)
 # These errors are never shown to a model. Durable code receives one only if it has a handler for that error (semantics W15).
 ENDS_THE_ATTEMPT = (*WAITS, *CUT_OFF, Killed, Cancelled)
 

@@ -33,6 +33,10 @@ class AgentType:
     data_dir: Callable[[], Path] | None = None  # Creates and returns the folder for `ctx.data_dir`.
     refuses_ungoverned: bool = False  # Whether the plan has `ungoverned: refuse`.
     repeated_tools: tuple[str, ...] | None = None  # The plan's `repeat_framework_tools`.
+    step_limits_s: tuple[float, float] = (
+        0,
+        0,
+    )  # The plan's `slow_step` and `step_timeout`; 0 if it has none.
     has_plan_rules: bool = False  # Whether the plan has rules. The agent then refuses calls that bypass them.
     # Called before the agent's class is imported. It applies the plan's environment, or loads the class into `cls` itself.
     before_import: Callable[[], None] | None = None

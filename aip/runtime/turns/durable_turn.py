@@ -7,7 +7,7 @@ import functools
 import hashlib
 import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -19,9 +19,11 @@ from ...redaction import with_redacted_results
 from .. import codec
 from ..agent_error import agent_error
 from ..durable.branches import Branches
+from ..durable.entry_writer import encode_result
 from ..durable.explicit_steps import fingerprint
 from ..durable.open_calls import HAS_CLEANED_UP
 from ..durable.recorder import Recorder, StepRequest, kind_of
+from ..durable.slow_steps import StepWatch
 from ..durable.step_request import Repeat
 from ..durable.turn_keys import Action, Code, Scope
 from ..envelope import Kind
@@ -458,10 +460,13 @@ class DurableTurn:
 
         async def make(_: str, __: str, function: Action) -> Any:
             try:
-                if inspect.iscoroutinefunction(function):
-                    return await function()
-                result = await self.turn.in_thread(function)
-                return await result if inspect.isawaitable(result) else result
+                with self._watch(asked) or nullcontext() as watch:
+                    if inspect.iscoroutinefunction(function):
+                        return await function()
+                    result = await self.turn.in_thread(
+                        watch.queued(function) if watch else function, is_step=True
+                    )
+                    return await result if inspect.isawaitable(result) else result
             except (AIPError, ExceptionGroup) as raised:
                 self.turn.error_for(raised, is_unrecorded=True)
                 raise
@@ -476,6 +481,16 @@ class DurableTurn:
             except AIPError as error:
                 await self._recorder.abort(asked, error)
         return result
+
+    def _watch(self, asked: StepRequest) -> StepWatch | None:
+        """Return the watch of a step with an author's function. AIP's own steps, such as a graph's nodes, have none."""
+        values, recorder = asked.origin.values, self._recorder
+        is_watched = values and values.given
+        return (
+            StepWatch(self.turn.whole, recorder, asked)
+            if is_watched and isinstance(recorder, Recorder)
+            else None
+        )
 
     async def update(self, name: str, key: str, action: Action) -> Any:
         origin = self._code.origin(action=action)
@@ -654,7 +669,10 @@ class DurableTurn:
             async def encoded(target: str, key: str) -> bytes:
                 self.keys.steps_run += 1
                 try:
-                    return codec.encode_exact(await make(target, key, function), self.turn.cell.limits)
+                    result = await make(target, key, function)
+                    if asked.kind == "step" and asked.has_code:
+                        return encode_result(asked.name, result)
+                    return codec.encode_exact(result, self.turn.cell.limits)
                 except ApprovalNeeded as needed:
                     raise self._unapproved(needed) from None
                 except StepsDiverged as stop:

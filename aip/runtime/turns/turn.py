@@ -504,9 +504,13 @@ class CellTurn:
         """Whether this turn runs `on_start` or `on_stop`."""
         return self.envelope.capability == "aip.lifecycle"
 
-    def in_thread(self, action: Callable[[], Any], *, is_effect: bool = False) -> Awaitable[Any]:
+    def in_thread(
+        self, action: Callable[[], Any], *, is_effect: bool = False, is_step: bool = False
+    ) -> Awaitable[Any]:
         """Run the agent's blocking code in a thread. `is_effect` says that `action` is the whole function of an effect."""
-        return self.cell.threads.run(CURRENT.get(), action, self._check_in_thread, is_effect=is_effect)
+        return self.cell.threads.run(
+            CURRENT.get(), action, self._check_in_thread, is_effect=is_effect, is_step=is_step
+        )
 
     def _check_in_thread(self) -> None:
         """Raise if the turn was stopped, or a kill order arrived, while it waited for a thread (K1)."""

@@ -30,7 +30,6 @@ _STORE_AND_FORWARD = Cure(
         ("async def settle(", _REQUEST),
     ],
 )
-_READ = 'await ctx.step("statement", read_statement)'
 _TURNS = '{"concurrency": 1, "each": {"key": "arguments.is_urgent", "concurrency": 1}}'
 PROGRAMS = (
     Program(
@@ -42,18 +41,10 @@ PROGRAMS = (
             25: _IDEMPOTENT,
             26: _STORE_AND_FORWARD,
             27: Cure(
-                "`asyncio.wait_for` around the step",
-                [
-                    ("import os\n", "import asyncio\nimport os\n"),
-                    (_READ, f"await asyncio.wait_for({_READ[6:]}, 20)"),
-                ],
+                "`step_timeout_s=20`",
+                [("True)\n    async def settle(", "True, step_timeout_s=20)\n    async def settle(")],
             ),
             31: Cure("a key in `message_limits`, since keys take turns", [('{"concurrency": 1}', _TURNS)]),
-            32: Cure(
-                "a step that returns only the amount",
-                [("return answer.json()", 'return {"due": answer.json()["due"]}')],
-                is_own_code=True,
-            ),
         },
         impossible={31: "messages have no priority, so the urgent payment is the last"},
     ),
