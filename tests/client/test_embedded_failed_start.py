@@ -18,7 +18,9 @@ def start(*arguments):
 """
 
 
-@pytest.mark.parametrize("target", ["admission.journaled_bytes", pytest.param("host.RunProcess.opened", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize(
+    "target", ["admission.journaled_bytes", pytest.param("host.RunProcess.opened", marks=pytest.mark.nightly)]
+)
 def test_a_service_that_fails_to_start_says_so_and_then_starts_by_itself(tmp_path, start, target):  # noqa: F811
     folder = release(tmp_path / "app", "one")
     first = start(folder)

@@ -51,6 +51,15 @@ def test_a_holder_that_was_frozen_pays_nothing_more_and_becomes_a_client(machine
 
 
 @pytest.mark.nightly
+def test_a_worker_on_the_machine_of_a_frozen_holder_ends_it_and_takes_over(machines):
+    first, second = machines.start("a"), machines.start("a")
+    first.signal(signal.SIGSTOP)
+    until(lambda: "so this worker has ended it" in second.log)
+    until(lambda: second.holds)
+    assert second.ask("call('pay', invoice=1)") == "paid 1"
+
+
+@pytest.mark.nightly
 def test_a_new_release_takes_over_while_the_old_one_still_serves(machines):
     old = machines.start("a")
     assert old.ask("call('add')") == "1"

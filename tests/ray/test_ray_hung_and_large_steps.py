@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 
 import pytest
-from hosts_kit import hosting
+from hosts_kit import OnRay, hosting
 from ray_kit import until
+from warm_python import WARM_PYTHON
 
 import aip
 from aip.actors.launch import launcher
@@ -84,7 +84,7 @@ def office(request, tmp_path_factory):
 
 
 def shown(home: Home, *command: str) -> str:
-    return subprocess.check_output([sys.executable, "-m", "aip", "--home", home.root, *command], text=True)
+    return subprocess.check_output([WARM_PYTHON, "-m", "aip", "--home", home.root, *command], text=True)
 
 
 def test_a_slow_step_is_listed_with_its_age_and_line_until_it_returns(office):
@@ -112,17 +112,22 @@ def test_a_hung_step_is_tried_again_without_a_person(office):
     assert (outside / "ledger").read_text().split().count("paid") == 1
 
 
+@pytest.mark.nightly
 def test_a_result_of_the_largest_size_is_replayed_after_a_kill_and_a_larger_one_is_refused(office):
     host, home, outside = office
     (outside / "ledger").write_text("")
     with aip.connect(home) as platform:
         id = platform.send("office.clerk/c", {"size_bytes": 64 * 2**20}, "large")
-        until(lambda: platform.message(id)["state"] not in ("accepted", "queued", "working"), 300)
+        until(lambda: platform.message(id)["state"] not in ("accepted", "working"), 300)
         assert platform.message(id)["failures"] == 0
+        if isinstance(host, OnRay):
+            with (host.plan.parent / "clerks.py").open("a") as code:
+                print("EDITION = 2", file=code)
+            platform.submit(host.plan, {}, update=True)
     host.kill()
     host.start()
     with aip.connect(home) as platform:
         platform.send_event("go", None)
         assert [platform.wait(id, timeout_s=300)] == (outside / "ledger").read_text().split()
         with pytest.raises(InvalidPayload, match=r"step scan-1 is too large: 68,157,445 bytes, limit 64 MiB"):
-            platform.call("office.clerk/d", "large", size_bytes=65 * 2**20)
+            platform.call("office.clerk/d", "large", {"size_bytes": 65 * 2**20})

@@ -1,4 +1,4 @@
-"""A step that hangs is listed and tried again, and that repeats no effect."""
+"""A step that hangs is listed and tried again, and that repeats no effect. A step's result may be large."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import functools
 import threading
 
 import pytest
-from replay_kit import NEW, attempt, book, desks, note
+from replay_kit import NEW, across_a_wait, attempt, book, desks, note, wait
 
 import aip
 from aip.errors import UsageError
@@ -231,6 +231,16 @@ async def test_the_threads_of_hung_steps_keep_no_other_code_from_a_thread(monkey
                 await attempt(p, in_a_thread, key=f"work-{number}")
         come_back(monkeypatch)
         assert await attempt(p, in_a_thread) == "rates"
+
+
+async def test_a_result_may_be_larger_than_a_message():
+    async def program(ctx):
+        scan = await ctx.step("scan", bytes, 12 * 2**20)
+        await wait(ctx)
+        return len(scan)
+
+    async with desks() as p:
+        assert await across_a_wait(p, program) == 12 * 2**20
 
 
 class Patient(aip.Agent):

@@ -127,9 +127,9 @@ class MessageOperations:
             view["state"] == "working"
             and not self.sender
             and time.time() - view["changed_at"] > SLOW_AFTER_S_MIN
+            and (steps := await self.blocking(lambda: self.platform._monitor.slow_steps(view["message"])))
         ):
-            if steps := await self.blocking(lambda: self.platform._monitor.slow_steps(view["message"])):
-                view["slow_steps"] = steps
+            view["slow_steps"] = steps
         return view
 
     @operation("GET /messages/{message}/outcome", VIEW_AGENTS, wire=ID, is_exact=True, waits=True)

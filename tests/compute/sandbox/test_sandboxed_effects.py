@@ -15,6 +15,7 @@ from aip.errors import UsageError
 
 ENTRY = "tills:Till"
 AGENTS = """
+import threading
 from dataclasses import dataclass
 
 from pydantic import BaseModel
@@ -44,8 +45,25 @@ class Receipt:
 def book(db) -> None: ...
 
 
+def hang() -> None:
+    threading.Event().wait()
+
+
 class Till(aip.Agent):
     State = Books
+
+    @aip.capability(durable=True, step_timeout_s=0.2)
+    async def read(self, ctx: aip.Context) -> None:
+        await ctx.effect("bank", {"usd": 11})
+        await ctx.step("rate", hang)
+
+    @aip.capability(durable=True)
+    async def scan(self, size_bytes: int, ctx: aip.Context) -> int:
+        return len(await ctx.step("scan", bytes, size_bytes))
+
+    @aip.capability
+    async def threads(self) -> int:
+        return threading.active_count()
 
     @aip.capability(durable=True)
     async def collect(self, key: str, ctx: aip.Context) -> None:
@@ -154,6 +172,22 @@ async def p(tmp_path_factory):
 async def test_a_method_call_cannot_bypass_a_rule(p):
     with pytest.raises(aip.errors.UsageError, match="bypasses the rule generous"):
         await p.call("till/a", "coupon")
+
+
+async def test_a_hung_step_ends_its_attempt_and_leaves_no_thread_behind(p):
+    paid.clear()
+    threads = await p.call("till/hung", "threads")
+    for _ in range(2):
+        with pytest.raises(
+            aip.AIPError, match=r"the step rate of till\.read \(tills\.py:\d+\) has not returned"
+        ):
+            await p.call("till/hung", "read", fields={"idempotency_key": "read"})
+    assert (paid, await p.call("till/hung", "threads")) == ([11], threads)
+
+
+async def test_the_result_of_a_step_is_bound_by_the_size_of_a_message(p):
+    with pytest.raises(aip.errors.InvalidPayload, match="exceeds the limit of 8388608"):
+        await p.call("till/a", "scan", size_bytes=12 * 2**20)
 
 
 async def test_a_method_call_is_refused(p):
