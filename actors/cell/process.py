@@ -404,7 +404,7 @@ class CellProcess(Process):
 
     @handles(CellClient.slow_steps)
     async def _slow_steps(self, limit: int, message: str = "") -> list[SlowStep]:
-        steps = (watch.view() for watch in self.cell.services.slow_steps)
+        steps = (view() for view in self.cell.services.slow_steps.values())
         return list(islice((step for step in steps if message in ("", step["message"])), limit))
 
     @handles(CellClient.overrun)

@@ -36,13 +36,13 @@ class Batcher(Generic[Request, Answer]):
         send: Callable[[list[Request]], Awaitable[Sequence[Answer | AIPError]]],
         size_bytes: Callable[[Any], int] = len,
         gather_s: Callable[[], float] = float,
-        request_bytes_max: int = MESSAGE_BYTES_MAX,
+        request_bytes_max: int | None = None,
     ) -> None:
         """`gather_s` returns how long to wait after each batch, for connections on which each message is expensive.
 
-        A request may have `request_bytes_max`. If that exceeds the limit of a batch, such a request is sent alone.
+        With `request_bytes_max`, a request may be larger than a batch, and is then sent alone.
         """
-        self._request_bytes_max = request_bytes_max
+        self._request_bytes_max = request_bytes_max or MESSAGE_BYTES_MAX
         self._gather_s = gather_s
         self._send = send
         self._size_bytes = size_bytes

@@ -10,7 +10,7 @@ A hanging capability must not block other capabilities (O3). So each capability 
 `OVERDUE_S` seconds, a running call counts against that limit alone. Once a capability has `LEFT_EACH_MAX` abandoned threads,
 its calls are refused.
 
-Each attempt at a `ctx.step` that hangs abandons another thread (`durable/slow_steps.py`). So these threads have far higher limits
+Each attempt at a `ctx.step` that hangs abandons another thread (`turns/slow_steps.py`). So these threads have far higher limits
 of their own, and never keep an effect or a synchronous capability from a thread.
 """
 

@@ -201,7 +201,7 @@ class Terms:
     may_repeat: bool = (
         False  # Whether an equal call acts again without an approval (`state/repeat_table.py`).
     )
-    # When a `ctx.step` is listed, and when it is tried again (`durable/slow_steps.py`). With 0, the plan decides.
+    # When a `ctx.step` is listed, and when it is tried again (`turns/slow_steps.py`). With 0, the plan decides.
     slow_step_s: float = 0
     step_timeout_s: float = 0
 

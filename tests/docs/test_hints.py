@@ -11,6 +11,8 @@ deps_type email_verified image_url json_schema max_total_tokens on_approval vali
 EXAMPLES = "current_user_id my_agents order_id send_email"
 # These are right only in the file that has them.
 IN_FILE = {
+    ("aip/agent/contract.py", "timeout_s"),  # It is an option of a capability, as is the next.
+    ("aip/runtime/transcripts/transcript.py", "step_timeout_s"),
     ("aip/agent/effects.py", "timeout_s"),  # It is a parameter of `ctx.effect`.
     ("aip/agent/transactions.py", "aip_rebuilt"),  # It is a temporary table.
     ("aip/runtime/delivery/calls.py", "timeout_s"),  # It is a parameter of a call.

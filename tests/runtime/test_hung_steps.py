@@ -12,8 +12,8 @@ from replay_kit import NEW, across_a_wait, attempt, book, desks, note, wait
 import aip
 from aip.errors import UsageError
 from aip.runtime import executor
-from aip.runtime.durable import slow_steps
 from aip.runtime.transcripts.transcript import StepTimedOut
+from aip.runtime.turns import slow_steps
 from aip.testing import platform
 
 LIMIT_S = 0.05

@@ -23,7 +23,6 @@ from ..durable.entry_writer import encode_result
 from ..durable.explicit_steps import fingerprint
 from ..durable.open_calls import HAS_CLEANED_UP
 from ..durable.recorder import Recorder, StepRequest, kind_of
-from ..durable.slow_steps import StepWatch
 from ..durable.step_request import Repeat
 from ..durable.turn_keys import Action, Code, Scope
 from ..envelope import Kind
@@ -51,6 +50,7 @@ from .key_use import reach
 from .recorded_costs import RecordedHold, durable_acts_of
 from .repeated_tools import audited, hold, once_per_of, result_on_record
 from .repeats import key_for_caller, leave_kind, note_kind
+from .slow_steps import StepWatch
 from .turn import DIVERGED, CellTurn, PartTurn
 
 if TYPE_CHECKING:

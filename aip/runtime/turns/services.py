@@ -25,7 +25,7 @@ from ..ports import Audit, Budgets, DataLabels, Effects, PlanKeys, PlannedTools,
 
 LABEL = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")
 if TYPE_CHECKING:
-    from ..durable.slow_steps import StepWatch
+    from ...results.status import SlowStep
     from ..spending import Charge
 
 _ONE_MESSAGE = {"messages": 1}
@@ -56,7 +56,8 @@ class TurnServices:
         self.claiming: set[str] = (
             set()
         )  # This cell's attempts that hold a business key, or ask for one (`once.py`).
-        self.slow_steps: dict[StepWatch, None] = {}  # The steps that this cell lists as slow.
+        # The function that describes each slow step of this cell, by its watch (`slow_steps.py`).
+        self.slow_steps: dict[object, Callable[[], SlowStep]] = {}
         self._noted: dict[tuple[str, str], None] = {}
         # Moves an agent type to the control node. Only cells on the other nodes have this callback.
         self.keep_at_control: Callable[[str], Awaitable[None]] | None = None

@@ -52,7 +52,7 @@ def hang() -> None:
 class Till(aip.Agent):
     State = Books
 
-    @aip.capability(durable=True, step_timeout_s=0.2)
+    @aip.capability(durable=True, slow_step_s=0.1, step_timeout_s=0.2)
     async def read(self, ctx: aip.Context) -> None:
         await ctx.effect("bank", {"usd": 11})
         await ctx.step("rate", hang)
@@ -238,7 +238,7 @@ async def test_the_sandbox_keeps_every_term_of_a_capability(p):
     own = {"__name__": "tills"}
     exec(compile(AGENTS, "tills.py", "exec", dont_inherit=True), own)
     # `may_repeat` and `once_per` exclude each other.
-    terms = {name: own["Till"].capabilities[name].terms for name in ("bonus", "ring")}
+    terms = {name: own["Till"].capabilities[name].terms for name in ("bonus", "ring", "read")}
     fields = {field.name for field in dataclasses.fields(terms["bonus"]) if field.compare}
     assert {key for each in terms.values() for key in each.as_json()} == fields
     described = (await p.call("till/a", "aip.describe"))["capabilities"]

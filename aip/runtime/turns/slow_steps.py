@@ -7,10 +7,10 @@
 A step's own time begins when its function does. It stands still during a nested step, call, effect or wait, since those have
 limits of their own, and it begins anew after each of them.
 
-The attempt ends as it does for a wait (`sequencer.py`). No further step starts, running effects and calls finish first, and the
-code gets no error to which it could react with another act. The next attempt replays all that is recorded, nested effects too.
-So the limit repeats no effect. Within an effect or a framework's tool a step is only listed, since ending the attempt would
-leave that act in doubt.
+The attempt ends as it does for a wait (`durable/sequencer.py`). No further step starts, running effects and calls finish first,
+and the code gets no error to which it could react with another act. The next attempt replays all that is recorded, nested
+effects too. So the limit repeats no effect. Within an effect or a framework's tool a step is only listed, since ending the
+attempt would leave that act in doubt.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from typing import TYPE_CHECKING, Any
 
 from ...base.ids import name_in_plan, plain_type
 from ...errors import AIPError
+from ..durable.sequencer import Slot
 from ..transcripts.transcript import ACTS, StepTimedOut
-from .sequencer import Slot
 
 if TYPE_CHECKING:
     from ...results.status import SlowStep
-    from ..turns.turn import CellTurn
-    from .recorder import Recorder
-    from .step_request import StepRequest
+    from ..durable.recorder import Recorder
+    from ..durable.step_request import StepRequest
+    from .turn import CellTurn
 
 SLOW_STEP_S = 30.0
 STEP_TIMEOUT_S = 600.0
@@ -93,7 +93,7 @@ class StepWatch:
         slot, listed = recorder.slot_of(self._asked), turn.cell.services.slow_steps
         own_s = self._own_s(slot)
         if own_s >= self._slow_s and self not in listed:
-            listed[self] = None
+            listed[self] = self.view
             with contextlib.suppress(AIPError):  # The step's end cannot be written either, and reports that.
                 recorder.note_running(self._asked)
             about = {"agent": turn.agent, "run": turn.run}
