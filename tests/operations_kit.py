@@ -56,6 +56,10 @@ class Till(aip.Agent):
         return "collected"
 
     @aip.capability(durable=True)
+    async def look(self, order: str, ctx: aip.Context) -> str:
+        return await ctx.question(await ctx.step("name", str, order), str)
+
+    @aip.capability(durable=True)
     async def choose(self, order: str, ctx: aip.Context) -> str:
         return await ctx.question("Which colour?", str, name="colour")
 """
@@ -229,6 +233,10 @@ CASES = {
     "_outcome": lambda shop: case(has("state", "done"), shop.message("echo", "done")),
     "cancel_message": lambda shop: case(has("state", "cancelled"), shop.message("refund", "held")),
     "retry_message": lambda shop: case(has("capability", "fail"), shop.message("fail", "failed")),
+    "redo_messages": lambda shop: case(
+        lists("asked_again", ["name"], under="items"), "name", [shop.message("look", "asking")]
+    ),
+    "redo_task": lambda shop: case(UsageError, shop.run("approve"), "gate", "name"),
     "failed_messages": lambda shop: case(lists_message(shop.message("fail", "failed")), agent="ops"),
     "retry_messages": lambda shop: case(is_retried(shop, shop.message("fail", "failed")), agent="ops.till"),
     "dismiss_messages": lambda shop: case(lambda count: count == 1, shop.message("fail", "failed")),

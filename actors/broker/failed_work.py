@@ -13,13 +13,13 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from aip.base.ids import BEGAN_IN, type_of
+from aip.base.ids import BEGAN_IN, time_of_id, type_of
 from aip.errors import AIPError, Denied, NotFound, UsageError, from_record
 from aip.messaging import failure_rows, views
 from aip.messaging.chat_log import Turn
 from aip.messaging.failures import group_of, is_chosen
 from aip.messaging.retries import WOKEN_MAX
-from aip.messaging.states import ENDED, FRESH, Message, MessageProgress, State
+from aip.messaging.states import ENDED, FRESH, UNANSWERED, WAITING, Message, MessageProgress, State
 from aip.results.approvals import WaitPage
 from aip.results.messages import FailureRow, MessageView, Retried
 from aip.runtime.failure_selection import Selection, WorkSpan
@@ -27,7 +27,7 @@ from aip.runtime.guard.waiting import WaitQuery, page
 from aip.runtime.waits import DIVERGED, UNFIT_STATE
 from aip.telemetry.metrics import Measure
 
-from ..base.process import Process
+from ..base.process import Process, only_clients
 from ..clients.broker import BrokerClient
 from ..ipc.request import handles
 from .project import ProjectMessages
@@ -101,6 +101,20 @@ class FailedWork:
             raise result
         return views.shown(project.messages, result)
 
+    @handles(BrokerClient.redo)
+    async def _redo(self, id: str, tenant: str | None, budget: str) -> MessageView:
+        only_clients("redo work")
+        async with self._deciding:
+            project = self._store.find(id, tenant)
+            message, progress = project.messages.get(id)
+            if progress.state in UNANSWERED:
+                id = (await self._continued(project, id, self._again(project, id, budget, False))).id
+            elif progress.state in WAITING and not progress.before:
+                # Its waits stay open until the attempt shows which of them it still needs.
+                await project.commit(project.messages.resume(id, self._broker.clock()))
+                project.delivery.serve(message.line)
+        return views.shown(project.messages, id)
+
     @handles(BrokerClient.retry_failed)
     async def _retry_failed(
         self, chosen: Selection, by: str, tenant: str | None = None, budget: str = ""
@@ -118,7 +132,7 @@ class FailedWork:
                     else:
                         done["retried"] += 1
             done["left"] += sum(id in project.messages.dead_letters for id in ids)
-            done["woken"] += _wake(project, chosen)
+            done["woken"] += 0 if chosen.sent_since_s else _wake(project, chosen)
             await project.journal.durable()
             self._note("messages.retried", project, ids, chosen, by, done["retried"] - before)
         if done["left"] and not done["problem"]:
@@ -221,8 +235,7 @@ class FailedWork:
     async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
         """Accept `again` as the retry of the message `id`, keeping the original's answers, approvals and chat history.
 
-        Two kinds of message are retried this way: a clean-up after cancelled work, and work that diverged from its recorded
-        steps.
+        These are retried this way: a clean-up after cancelled work, work that diverged from its recorded steps, and a redo.
         """
         messages, types, written = project.messages, self._store.types, []
         await types.read([again.recipient])
@@ -265,6 +278,8 @@ def _dead_letters(project: ProjectMessages, chosen: Selection, only: str = "") -
         return message.run == chosen.run or f"/{chosen.run}." in message.recipient
 
     def is_due(message: Message, progress: MessageProgress) -> bool:
+        if (time_of_id(message.work) or message.accepted_at) < chosen.sent_since_s:
+            return False
         if not (chosen.run_since_s and progress.error and progress.at < chosen.since_s):
             return chosen.has_time(progress.at)
         details = progress.error.details

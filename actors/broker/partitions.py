@@ -86,7 +86,7 @@ BY_PERSON: tuple[Request[..., Any], ...] = (
 )
 BY_ID: tuple[Request[..., Any], ...] = (
     *(B.message, B.settled, B.watch, B.updates, B.cancel, B.retry, B.answer, B.decide, B.decided, B.approved),
-    *(B.answer_of, B.origin, B.add_webhook, B.webhooks, B.remove_webhook, B.dismiss_failed),
+    *(B.answer_of, B.origin, B.add_webhook, B.webhooks, B.remove_webhook, B.dismiss_failed, B.redo),
 )
 MERGED: Mapping[Request[..., Any], Merge] = {
     B.messages: _newest,

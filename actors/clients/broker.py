@@ -333,6 +333,10 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
+    async def redo(self, id: str, tenant: str | None, budget: str) -> MessageView:
+        """Let a message go on whose transcript has a redo: wake it if it waits, or retry it with its answers and approvals."""
+
+    @idempotent
     async def failures(self, chosen: Selection, tenant: str | None = ...) -> list[FailureRow]:
         """Return the dead letters and long-stalled messages, grouped by cause and agent, latest first."""
 

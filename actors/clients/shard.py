@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from aip.runtime.state.version_routing import Upgrade
     from aip.runtime.stranded import Stranded
     from aip.runtime.transcripts.client_calls import ClientCall
+    from aip.runtime.transcripts.transcript import Redo
 
     from ..records.in_use import InUse
 
@@ -133,6 +134,7 @@ class ShardClient(Client):
         "BusinessKeyView": "aip.results.approvals",
         "ClientCall": "aip.runtime.transcripts.client_calls",
         "NewMessage": "aip.runtime.new_message",
+        "Redo": "aip.runtime.transcripts.transcript",
         "Found": "aip.runtime.guard.row_index",
         "Reader": "aip.runtime.guard.waiting",
         "WaitQuery": "aip.runtime.guard.waiting",
@@ -299,6 +301,10 @@ class ShardClient(Client):
 
         `owned` has the person, and the agents that are theirs as a whole. The agents of `spared_runs` are left out.
         """
+
+    @idempotent
+    async def redo(self, id: str, count: int, entry: Redo, said: dict[str, str]) -> None:
+        """Append `entry` durably to the transcript `id` if that has `count` entries. `said` goes into the audit log."""
 
     @idempotent
     async def erase_work(self, transcripts: list[str], events: list[str], by: str) -> tuple[int, int]:

@@ -124,6 +124,8 @@ class RunSpec(msgspec.Struct, frozen=True):
     on_trial: OnTrial | None = None
     rollback: Rollback | None = None  # The most recent rollback.
     rolls_back: bool = False  # Whether a failing update to this version is rolled back without a person.
+    # A change of the code retries the failed messages of at most this age. 0 leaves them to a person.
+    retry_after_update_s: float = 0.0
     release: str = ""  # The id of the application's release that has deployed this service.
     # The times of the first and of the latest change of a service's code. Work that has diverged between them is tried again.
     changed_s: tuple[float, float] | None = None

@@ -1,7 +1,8 @@
 """Follows up each update of a service: resumes the work that earlier code could not replay, and watches for failures (R14).
 
 Messages that have stopped with `steps.diverged` are retried once after each change of the code. A retry that does not fit either
-stops again before it acts. For `limits.update_watch_s`, the update is also on trial:
+stops again before it acts. Messages that have failed by a fault of earlier code are named in the log, or retried too if the plan
+has `retry_after_update`. For `limits.update_watch_s`, the update is also on trial:
 
     1  The update stores the previous version next to the new one. The previous version's failure counts are the baseline.
     2  The broker and the new cells are polled for failures once a second. `aip/runtime/state/update_verdict.py` judges them.
@@ -21,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
@@ -30,7 +32,7 @@ import msgspec
 
 from aip.errors import AgentLost, AIPError
 from aip.migrations.stored_code import has_v1_code
-from aip.runtime.failure_selection import Selection
+from aip.runtime.failure_selection import CODE_FAULTS, Selection, is_code_fault, new_code_notice
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.update_verdict import Outcomes, fails, summed
 from aip.runtime.stranded import Stranded
@@ -53,11 +55,13 @@ COUNT_S = 5.0  # The timeout for a cell's counts. A slower cell is asked again a
 RETRY_AFTER_S = (2.0, 120.0)
 # After a rollback, a failed message is retried only if its error code has one of these prefixes. So messages that the guard
 # refused are not retried.
-RETRIED = ("agent", "user", "payload", "capability", "steps", "model.rejected", AgentLost.code)
+RETRIED = (*CODE_FAULTS, "steps")
 RESUME_AGAIN_S = 10.0  # The pause before the broker is asked again for retries that it has refused.
 NEWS_S = 86_400.0  # How long a rollback stays listed, for notification receivers that were unreachable.
 ROLLED_BACK_BY, RESUMED_BY = "aip:rollback", "aip:update"
 _AWAY = (AIPError, NotSent, CellLost, TimeoutError, OSError)
+
+_log = logging.getLogger("aip.embedded")
 
 
 class UpdateWatch:
@@ -186,8 +190,27 @@ class UpdateWatch:
                 )
                 if (await BrokerClient(process.peers).retry_failed(chosen, RESUMED_BY, spec.project))["left"]:
                     return
+                if spec.changed_s and not await self._offer_fix(spec, latest_s):
+                    return
             if self._resume_at_s[spec.run] == again_s:  # Otherwise a further update has come meanwhile.
                 del self._resume_at_s[spec.run]
+
+    async def _offer_fix(self, spec: RunSpec, changed_s: float) -> bool:
+        """Retry or name the messages that have failed in the code before `changed_s`. Return False if a retry was refused."""
+        process, broker, left = self._process, BrokerClient(self._process.peers), 0
+        chosen = Selection(agent=spec.plan, until_s=changed_s)
+        for cause in CODE_FAULTS if spec.retry_after_update_s else ():
+            young = msgspec.structs.replace(
+                chosen, cause=cause, sent_since_s=process.clock() - spec.retry_after_update_s
+            )
+            left += (await broker.retry_failed(young, RESUMED_BY, spec.project))["left"]
+        if process.host.is_embedded and not left:  # On a platform, `aip submit --update` names them.
+            rows = await broker.failures(chosen, spec.project)
+            if count := sum(
+                row["count"] for row in rows if row["kind"] == "failed" and is_code_fault(row["cause"])
+            ):
+                _log.warning("%s", new_code_notice(count, spec.plan))
+        return not left
 
     def failing(self) -> list[Stranded]:
         return [

@@ -736,6 +736,8 @@ class ActiveRun:
             input = msg.Resolved(asked.digest if isinstance(asked, DoubtWait) else "", approve)
         elif verb == "retry":
             input = msg.RetryFrom(task, by, only_failed=not all, fresh=fresh, keep=keep)
+        elif verb == "redo":
+            input = msg.Redo(task, by)
         elif verb == "resume":
             input = msg.Resume(by, dict(budget or {}))
         elif verb == "cancel":

@@ -65,10 +65,11 @@ from aip.runtime.transcripts.step_log import (
     encode_record,
     joined,
 )
-from aip.runtime.transcripts.transcript import REHEARSAL, Work
+from aip.runtime.transcripts.transcript import REHEARSAL, Redo, Work, encode_entry
 from aip.storage import stores
 from aip.storage.settings import Home
 
+from ..base.process import only_clients
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
 from ..clients.steps import Answer, Append, Open, Read, Request, ShardSteps
@@ -227,6 +228,25 @@ class StepStore:
             if id in self.table.logs or self.files.has(id):
                 return id
         return ""
+
+    @handles(ShardClient.redo)
+    async def redo(self, id: str, count: int, entry: Redo, said: dict[str, str]) -> None:
+        only_clients("redo work")
+        await self._unchanged(id)
+        filed, data = self.files.read(id), encode_entry(entry)
+        if not ((log := self.table.whole(id, filed)) and log.entries[count : count + 1] == [data]):
+            self._keep(self.table.decide_redo(id, count, data, filed, self._clock()))
+            work = self.table.logs[id].work
+            # The log could never erase a result, so it has only the digest.
+            detail = {
+                **said,
+                "run": work.run,
+                "tenant": work.tenant,
+                "result": entry.result and digest_of(entry.result),
+            }
+            detail |= {"step": entry.number, "forgotten": len(entry.forgotten), "reads": [*entry.reads]}
+            self._note("transcript.redone", id, {name: value for name, value in detail.items() if value})
+        await self.durable()
 
     def _plain_entries(self, requests: list[Request], start: int) -> list[Record]:
         """Return journal records for a series of simple requests, beginning at `requests[start]`.

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..errors import UsageError
+from ..runtime.failure_selection import new_code_notice
 from ..runtime.guard.totals import figure, in_millionths
 from ..runtime.guard.waiting import KINDS
 from .framework import text
@@ -49,7 +50,7 @@ COLUMNS = (
     Column("CAUSE", lambda row: row["cause"]),
     Column("REASON", lambda row: row["reason"]),
 )
-_selecting = option_set(
+selecting = option_set(
     click.argument("ids", metavar="[ID]...", nargs=-1),
     click.option(
         "--kind",
@@ -81,6 +82,9 @@ _selecting = option_set(
         metavar="TIME",
         help="Only those that are older: 2h, or a date.",
     ),
+    click.option(
+        "--new-code", is_flag=True, help="Only the failed messages that new code of their service may finish."
+    ),
 )
 
 
@@ -111,7 +115,7 @@ def inbox() -> None:
     aip inbox list m-01jd3q8k2m5n7p9r0s -o json
     """,
 )
-@_selecting
+@selecting
 @click.option(
     "--limit", type=click.IntRange(min=1), help="List only the first so many (default: 100, and all with -o)."
 )
@@ -127,6 +131,15 @@ def list_inbox(session: Session, limit: int | None, **chosen: Any) -> None:
     show_rows(session, rows[:most], COLUMNS, nothing=nothing, truncates=False)
     if most and len(rows) > most:
         session.say(f"More are waiting: these are the first {most}. Use --limit, or a filter.")
+    name_fixable(session, rows)
+
+
+def name_fixable(session: Session, rows: Sequence[Row]) -> None:
+    """Name the command that continues those of these rows which new code may finish."""
+    for service, count in Counter(
+        row["worker"].partition(".")[0] for row in rows if row["has_new_code"]
+    ).items():
+        session.say(new_code_notice(count, service))
 
 
 def _verb(verb: Any, done: str, summary: str, example: str, *options: Any) -> None:
@@ -138,7 +151,7 @@ def _verb(verb: Any, done: str, summary: str, example: str, *options: Any) -> No
         "acts on exactly those. It reports each row, and fails if one has failed.",
         examples=f"aip inbox {verb} {example} --dry-run\naip inbox {verb} {example} --yes",
     )
-    @_selecting
+    @selecting
     @click.option("--all", "is_all", is_flag=True, help="All rows that take this verb.")
     @click.option("--dry-run", is_flag=True, help="Only show what is selected.")
     @click.option(
@@ -149,8 +162,6 @@ def _verb(verb: Any, done: str, summary: str, example: str, *options: Any) -> No
     @click.option("--comment", default="", metavar="TEXT", help="A comment, for the audit log.")
     @option_set(*options)
     def decide(session: Session, is_all: bool, dry_run: bool, yes: bool, comment: str, **chosen: Any) -> None:
-        from .framework.question import can_ask
-
         said: dict[str, Any] = {"comment": comment} | (_outcome(chosen) if verb == "resolve" else {})
         with session.platform() as platform:
             result = shown = platform.decide_inbox(verb, **chosen, **said, all=is_all, dry_run=True)
@@ -158,18 +169,23 @@ def _verb(verb: Any, done: str, summary: str, example: str, *options: Any) -> No
             if session.format is Format.TABLE:
                 _announce(session, shown)
             if ids and not dry_run:
-                if not (yes or can_ask(session)):
-                    raise UsageError(
-                        f"nobody can confirm to {verb} {text.count(len(ids), 'row')}", hint="add --yes"
-                    )
-                if not yes:
-                    click.confirm("Go on?", abort=True, err=True)
+                confirm(session, yes, f"{verb} {text.count(len(ids), 'row')}")
                 result = platform.decide_inbox(verb, ids, **said, totals=None if yes else shown["totals"])
                 result["items"] += (item for item in shown["items"] if not item["done"])
         result["dry_run"], result["more"] = dry_run, shown["more"]
         show_value(session, result, lambda: _report(session, result, done))
         for item in (item for item in result["items"] if not item["done"]):
             click.get_current_context().exit(of_error(item["code"]))
+
+
+def confirm(session: Session, yes: bool, what: str) -> None:
+    """Ask whether to do `what`, unless `yes` is set. Raises `UsageError` if there is no terminal."""
+    from .framework.question import can_ask
+
+    if not (yes or can_ask(session)):
+        raise UsageError(f"nobody can confirm to {what}", hint="add --yes")
+    if not yes:
+        click.confirm("Go on?", abort=True, err=True)
 
 
 def _outcome(options: dict[str, Any]) -> dict[str, Any]:

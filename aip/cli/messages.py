@@ -26,6 +26,8 @@ from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session
 from .framework.work_lists import message_rows, noting_more
+from .inbox import confirm, selecting
+from .redo import announce, redo_options, report, take_order
 
 if TYPE_CHECKING:
     from ..client.api.platform import PlatformAPI
@@ -338,6 +340,38 @@ def retry(session: Session, message: str | None, of_all: bool, fresh: bool, **ch
             **counts,
         )
     show_value(session, counts, lambda: session.say(summary))
+
+
+@messages.command(
+    "redo",
+    examples="""
+    aip messages redo --from lookup --agent office.claim --dry-run
+    aip messages redo --from triage.ask --kind approval --yes
+    aip messages redo m-01jd3q8k2m5n7p9r0s --from rate --result 1.08
+    """,
+)
+@redo_options(required=True)
+@selecting
+@click.option("--all", "is_all", is_flag=True, help="All failed and waiting messages that have the step.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be asked again.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+def redo(session: Session, is_all: bool, dry_run: bool, yes: bool, **options: Any) -> None:
+    """Redo failed and waiting messages from a recorded read, without repeating an effect.
+
+    The work asks that read and the later ones again. It stops with `steps.diverged` where a recorded effect would differ or be
+    left out. Name the messages by their IDs, or by the filters of `aip inbox`. The command shows them, asks, and acts on exactly
+    those. It reports each message, and fails if one has failed.
+    """
+    order = take_order(options)
+    with session.platform() as platform:
+        result = shown = platform.redo_messages(**order, **options, all=is_all, dry_run=True)
+        ids = [item["id"] for item in shown["items"] if item["done"]]
+        announce(session, shown, "message")
+        if ids and not dry_run:
+            confirm(session, yes, f"redo {text.count(len(ids), 'message')}")
+            result = platform.redo_messages(ids=ids, **order)
+            result["items"] += (item for item in shown["items"] if not item["done"])
+    report(session, {**result, "dry_run": dry_run, "more": shown["more"]})
 
 
 @messages.command(

@@ -202,13 +202,30 @@ def submit(
         if update:
             show_folders()
             *_, view = platform.watch(run_id)
-            click.get_current_context().exit(show_outcome(session, platform, view))
+            code = show_outcome(session, platform, view)
+            _name_fixable(session, platform, parsed.name, parsed.retry_after_update_s)
+            click.get_current_context().exit(code)
         disturbance = contextlib.nullcontext() if chaos is None else Chaos(session, platform, run_id, chaos)
         with disturbance, StartFailureWatch(session, run_id, log):
             code = follow(session, platform, run_id, show_folders)
         if folder is not None:
             save_files(session, platform.files(run_id), folder)
     click.get_current_context().exit(code)
+
+
+def _name_fixable(
+    session: Session, platform: PlatformAPI, service: str, retried_within_s: float | None
+) -> None:
+    """Name the failed messages that the updated service may finish."""
+    from .inbox import name_fixable
+
+    # The update has succeeded, even if its deploy key may not read the inbox.
+    with contextlib.suppress(AIPError):
+        name_fixable(session, rows := platform.inbox(agent=service, new_code=True))
+        if rows and retried_within_s:
+            session.say(
+                f"those of the last {text.duration(retried_within_s)} are being retried by themselves"
+            )
 
 
 def show_run_id(session: Session, run_id: str) -> None:

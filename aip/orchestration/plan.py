@@ -351,6 +351,7 @@ class Plan:
     chat_approvals: str = "blocking"
     rules: RulesSpec | None = None
     rolls_back: bool = False  # True for `on_failing_update: rollback`.
+    retry_after_update_s: float | None = None
 
     @property
     def triggers(self) -> tuple[dict[str, Any], ...]:

@@ -236,8 +236,11 @@ class InboxRow(ApprovalRow):
     the reader may not see them.
 
     `verbs` has those of `approve`, `deny`, `answer`, `resolve`, `continue`, `dismiss` and `rollback` that the reader may use.
+
+    `has_new_code` is true for a dead letter that a fault of the code may have caused, if its service has got new code since.
     """
 
+    has_new_code: bool
     reason: str
     cause: str
     person: str

@@ -60,6 +60,33 @@ class Retried(TypedDict):
     problem: str
 
 
+class RedoneItem(TypedDict):
+    """The redo of one message, or of the item `RUN/TASK/ITEM`. If it is not `done`, `error` and `code` say why.
+
+    In a dry run, `done` means that nothing is known to stand against it. `asked_again` has the names of the forgotten steps of
+    `transcript`, and `kept` those of the later steps that may have acted. `corrected` names the step that has got the result.
+    `continues` is the message or run that goes on. A failed message goes on under a new id.
+    """
+
+    id: str
+    done: bool
+    error: str
+    code: str
+    transcript: str
+    corrected: str
+    asked_again: list[str]
+    kept: list[str]
+    continues: str
+
+
+class Redone(TypedDict):
+    """The result of a redo. `more` counts the matching messages that were too many for one request."""
+
+    dry_run: bool
+    items: list[RedoneItem]
+    more: int
+
+
 class CleanUpView(TypedDict):
     """A clean-up message, which runs the `finally` blocks of stopped work.
 

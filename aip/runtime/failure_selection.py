@@ -7,6 +7,9 @@ from typing import Any
 
 import msgspec
 
+# New code may finish a message whose error code has one of these prefixes. A refusal by the guard is not among them.
+CODE_FAULTS = ("agent", "user", "payload", "capability", "model.rejected", "undelivered.agent_lost")
+
 
 class Selection(msgspec.Struct, frozen=True, omit_defaults=True):
     """A filter for failed or stalled messages. Each field that is set narrows the selection."""
@@ -25,6 +28,8 @@ class Selection(msgspec.Struct, frozen=True, omit_defaults=True):
     # When that run began. A retry then takes two kinds of message from before `since_s` too: clean-ups, also those of earlier
     # runs, and the messages of this run that have met a state which the code could not read.
     run_since_s: float = 0.0
+    # A retry takes only the dead letters whose work was first sent from this time on, and wakes no stalled message.
+    sent_since_s: float = 0.0
 
     def has_time(self, at: float) -> bool:
         return self.since_s <= at and (not self.until_s or at <= self.until_s)
@@ -35,6 +40,18 @@ class WorkSpan(msgspec.Struct, frozen=True):
 
     ids: list[str]  # The message, followed by those whose work it continues.
     changed_s: float
+
+
+def is_code_fault(cause: str) -> bool:
+    return any(f"{cause}.".startswith(f"{fault}.") for fault in CODE_FAULTS)
+
+
+def new_code_notice(count: int, service: str) -> str:
+    """Name the `count` dead letters that a service's new code may finish, and the command that continues them."""
+    return (
+        f"the new code may finish {count:,} failed message{'s' * (count != 1)}: "
+        f"aip inbox continue --agent {service} --new-code"
+    )
 
 
 def failure_id(row: Mapping[str, Any]) -> str:

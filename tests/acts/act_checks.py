@@ -382,6 +382,18 @@ def crash(cell: Driver, point: str) -> Iterator:
     yield settled(cell, work, point != "begun")
 
 
+def redone(cell: Driver, usd: int, has_key: bool = False) -> str:
+    """Let work pay 10 and fail, and redo it from the read of that amount, which is now `usd`."""
+    work = cell.start({"read": {"usd": 10, "fails": True}}, cell.act(key=cell.name * has_key))
+    expect(cell, work.end(), "failed", 10, "the read was wrong")
+    cell.office.platform.redo_task(work.id, "pay", "read", result={"usd": usd, "fails": False})
+    if is_so(cell, end := work.end(), "failed", 10, "^steps.diverged"):
+        return "refused"
+    if not usd:
+        return "stays charged" if is_so(cell, end, "done", 10) else said(cell, end)
+    return "pays the excess" if usd > 10 and is_done(cell, end, usd, 1) else once(cell, end)
+
+
 def redeclared(cell: Driver) -> Iterator:
     hold = cell.outside.hold(cell.name, "acted")
     work = cell.send_redeclared()
@@ -435,6 +447,10 @@ CHECKS = {
     "crash_after_intent": Check(partial(crash, point="begun"), shares="restart"),
     "crash_after_act": Check(partial(crash, point="acted"), shares="restart"),
     "crash_after_record": Check(partial(crash, point="after"), shares="restart"),
+    "redone_alike": Check(partial(redone, usd=10)),
+    "redone_otherwise": Check(partial(redone, usd=99)),
+    "redone_under_key": Check(partial(redone, usd=99, has_key=True)),
+    "redone_without": Check(partial(redone, usd=0)),
     "changed_effect": Check(redeclared, shares="release"),
     "changed_durable": Check(redeclared, shares="release"),
 }

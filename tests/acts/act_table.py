@@ -60,6 +60,8 @@ OUTCOMES = {
     "told so": "The turn learns at once that the first request waits, and ends. That request then acts once.",
     "passes on": "The first request ends without acting, and the second then acts once.",
     "acts again": "The next request acts, and a repeat of it gets its result.",
+    "stays charged": "The work ends, and gets nothing back.",
+    "pays the excess": "The work ends, and has been charged the larger of its two amounts.",
     "uses none": "The repeat leaves the sum as it is.",
     "uses neither": "Each act is counted once and approved once.",
     "begun, done": "The audit log has `effect.begun` before the act, and `effect.done` after it.",
@@ -182,6 +184,19 @@ ACTS: dict[str, Row] = {
     "replayed": (
         "a replay under a sum and an approval",
         {"uses neither": GUARDED, NO_WORK: "x402", INSIDE: "spend"},
+    ),
+    "redone_alike": ("a redo that asks for the same act", {"acts once": f"{GUARDED} spend", NO_WORK: "x402"}),
+    "redone_otherwise": (
+        "a redo that changes its arguments",
+        {"refused": GUARDED, "pays the excess": "spend", NO_WORK: "x402"},
+    ),
+    "redone_under_key": (
+        "such a redo, of an act with a key",
+        {"refused": f"{EFFECTS} purchase", NO_KEY: "framework spend", NO_WORK: "x402"},
+    ),
+    "redone_without": (
+        "a redo that leaves it out",
+        {"refused": GUARDED, "stays charged": "spend", NO_WORK: "x402"},
     ),
     "repeat_sum": ("a repeat by other work, under a sum", {"uses none": f"{EFFECTS} purchase", **NO_REPEAT}),
     "repeat_full_sum": (

@@ -53,6 +53,12 @@ def in_order() -> list[Cell]:
 
 def is_nightly(cell: Cell) -> bool:
     road, check = cell
+    if check.startswith("redone_"):  # Only a connector's record is compared in a way of its own.
+        return cell not in (
+            ("function", "redone_alike"),
+            ("connector", "redone_under_key"),
+            ("spend", "redone_otherwise"),
+        )
     if check not in ONCE_CHECKS:
         return False
     roads = [other for other in ROADS if (other, check) in EXPECTED]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,6 +13,7 @@ from ..framework.arguments import AMOUNT, RUN, TASK, RunAddress
 from ..framework.command import Command
 from ..framework.output import show_value
 from ..framework.session import Session, current_session, person
+from ..redo import announce, redo_options, report, take_order
 from .view import check_task
 
 if TYPE_CHECKING:
@@ -115,6 +116,7 @@ def resume(address: RunAddress, budget: tuple[tuple[str, int], ...], code: str) 
     aip retry last/pay --dry-run
     aip retry last/pay --keep
     aip retry last/pay --fresh
+    aip retry last/pay --from lookup --dry-run
     """,
 )
 @click.argument("address", metavar="RUN/TASK", type=TASK)
@@ -123,7 +125,10 @@ def resume(address: RunAddress, budget: tuple[tuple[str, int], ...], code: str) 
 @click.option("--fresh", is_flag=True, help="Start anew and repeat the effects, also after steps.diverged.")
 @click.option("--dry-run", is_flag=True, help="Only list the effects that a retry may repeat.")
 @CODE
-def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: bool, code: str) -> None:
+@redo_options(required=False)
+def retry(
+    address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: bool, code: str, **options: Any
+) -> None:
     """Run a task again, and all tasks that depend on it.
 
     In a for_each task, only unfinished items run again; if all have finished, every item does.
@@ -131,13 +136,24 @@ def retry(address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: boo
     The task reuses its recorded steps, and effects are repeated only with --fresh.
 
     A compensation or a clean-up that has failed runs again alone, and always keeps its records.
+
+    With --from, a failed or waiting task is redone from a recorded read, as by `aip messages redo`.
     """
     from ...client.interface import is_kept_by_default
 
     session = current_session()
+    if any(options.values()) and (each or fresh or not options["step"]):
+        raise UsageError("--result, --read and --comment need --from, which excludes --all and --fresh")
     with session.platform() as platform:
         run_id = address.find(platform)
         task = check_task(platform.run(run_id), address.task or "")
+        if options["step"]:
+            redone = platform.redo_task(
+                run_id, task, **take_order(options), current_code=code == CURRENT, dry_run=dry_run
+            )
+            announce(session, redone, "item")
+            report(session, redone)
+            return
         if dry_run:
             _show_effects(session, platform.retry_effects(run_id, task, all=each, fresh=fresh))
             return

@@ -27,6 +27,7 @@ from .councils import CouncilOperations
 from .inbox import InboxOperations
 from .kill import KillOperations
 from .messages import MessageOperations
+from .redo import RedoOperations
 from .runs import RunOperations
 from .waiting_work import WaitingWorkOperations
 
@@ -38,6 +39,7 @@ class Operations(
     InboxOperations,
     KillOperations,
     MessageOperations,
+    RedoOperations,
     RunOperations,
     WaitingWorkOperations,
 ):

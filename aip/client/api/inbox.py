@@ -25,6 +25,7 @@ class InboxOperations:
         person: str = "",
         since_s: float = 0.0,
         until_s: float = 0.0,
+        new_code: bool = False,
         limit: int | None = None,
         after: str = "",
     ) -> list[InboxRow]:
@@ -40,12 +41,13 @@ class InboxOperations:
             person: Only the work that is done for this person.
             since_s: Only rows that have begun to wait at or after this Unix time.
             until_s: Only rows that have begun to wait up to this time.
+            new_code: Only the dead letters that new code of their service may finish.
             limit: The maximum number of rows.
             after: Begin at this cursor, which the header `AIP-Next` of the previous page has.
         """
         from .inbox_rows import InboxFilter, listed
 
-        chosen = InboxFilter.of(ids, kinds, agent, cause, person, since_s, until_s)
+        chosen = InboxFilter.of(ids, kinds, agent, cause, person, since_s, until_s, new_code)
         return Page(*await self.blocking(listed, self, chosen, limit, after))
 
     # The route is not below `/inbox`, which an application serves to the public (`aip.routes`).
@@ -61,6 +63,7 @@ class InboxOperations:
         person: str = "",
         since_s: float = 0.0,
         until_s: float = 0.0,
+        new_code: bool = False,
         all: bool = False,
         dry_run: bool = False,
         happened: bool | None = None,
@@ -82,6 +85,7 @@ class InboxOperations:
             person: Only the work that is done for this person.
             since_s: Only rows that have begun to wait at or after this Unix time.
             until_s: Only rows that have begun to wait up to this time.
+            new_code: Only the dead letters that new code of their service may finish.
             all: Select all rows that take the verb. A request without ids and filters needs this.
             dry_run: Change nothing, and report what is selected, with its `totals`.
             happened: For `resolve`, whether the effects have happened. It holds for all of them.
@@ -96,6 +100,6 @@ class InboxOperations:
         from .inbox_rows import InboxFilter
         from .inbox_verbs import Order, decide
 
-        chosen = InboxFilter.of(ids, kinds, agent, cause, person, since_s, until_s)
+        chosen = InboxFilter.of(ids, kinds, agent, cause, person, since_s, until_s, new_code)
         order = Order.of(verb, happened, result, totals, comment, dry_run)
         return await decide(self, chosen, order, all)

@@ -21,7 +21,7 @@ from ...errors import ApprovalNeeded, Denied, EffectInDoubt, InputNeeded, NotFou
 from ...governance.projects.sign_in import STAFF_SCOPE
 from ...messaging import causes
 from ...orchestration.stored_runs.named_agents import agent_pattern
-from ...runtime.failure_selection import Selection
+from ...runtime.failure_selection import Selection, is_code_fault
 from ...runtime.guard.waiting import KINDS, PAGE_MAX, WaitQuery, page
 from ...runtime.waits import HELD_KEY, RESTORED
 from ...runtime.work_filter import AgentPattern, WorkFilter
@@ -67,6 +67,7 @@ class InboxFilter(NamedTuple):
     kinds: tuple[str, ...] = ()
     cause: str = ""
     work: WorkFilter = WorkFilter()
+    new_code: bool = False
 
     @classmethod
     def of(
@@ -78,6 +79,7 @@ class InboxFilter(NamedTuple):
         person: str,
         since_s: float,
         until_s: float,
+        new_code: bool = False,
     ) -> InboxFilter:
         """Check the arguments of an operation. Raises `UsageError`."""
         ids, kinds = ((names,) if isinstance(names, str) else tuple(names) for names in (ids, kinds))
@@ -87,7 +89,10 @@ class InboxFilter(NamedTuple):
             raise UsageError(
                 f"the inbox has no kind {kind!r:.40}", hint=f"use one of {', '.join(INBOX_KINDS)}"
             )
-        return cls(tuple(dict.fromkeys(ids)), kinds, cause, WorkFilter(agent, person, "", since_s, until_s))
+        work = WorkFilter(agent, person, "", since_s, until_s)
+        return cls(
+            tuple(dict.fromkeys(ids)), kinds or ("failed",) * bool(new_code), cause, work, bool(new_code)
+        )
 
 
 def listed(
@@ -115,6 +120,7 @@ def matching(session: Session, chosen: InboxFilter) -> list[InboxRow]:
     def fits(row: InboxRow) -> bool:
         return (
             (not ids or row["id"] in ids or row["message"] in ids)
+            and (row["has_new_code"] or not chosen.new_code)
             and (not work.person or person_name(work.person) == person_name(row["person"]))
             and work.overlaps(since_s := row["since_s"] or 0.0, since_s)
             and (pattern is None or _is_of(session, pattern, row))
@@ -160,7 +166,20 @@ def _page(session: Session, query: WaitQuery) -> WaitPage:
     if is_member and others != query.kinds and stores.has_messages(session.home):
         own = privacy.own_failures(session, Selection())
         pages.append(platform.get(platform.broker.failure_page(own, query, reader.project)))
+        _mark_new_code(session, pages[-1]["rows"])
     return page(query, (), *pages)
+
+
+def _mark_new_code(session: Session, rows: Sequence[Any]) -> None:
+    """Mark the dead letters that may have failed by a fault of code which their service no longer runs."""
+    from aip.actors.records.unfinished import unfinished_runs
+
+    faults = [row for row in rows if row["kind"] == "failed" and is_code_fault(row["cause"])]
+    runs = unfinished_runs(session.home) if faults else ()
+    changed_s = {(run.project, run.plan): run.changed_s[1] for run in runs if run.serves and run.changed_s}
+    for row in faults:
+        service = "" if row["project"] == "default" else row["project"], row["worker"].partition(".")[0]
+        row["has_new_code"] = row["since_s"] <= changed_s.get(service, 0.0)
 
 
 def _described(session: Session, row: Mapping[str, Any]) -> InboxRow:
@@ -173,7 +192,8 @@ def _described(session: Session, row: Mapping[str, Any]) -> InboxRow:
     is_own = kind == "approval" and session.role != "viewer" and is_same(row["requested_by"], session.person)
     fields = {
         "mine": is_mine,
-        "reason": row["question"],
+        "has_new_code": (has_new_code := row.get("has_new_code", False)),
+        "reason": row["question"] + " (The code has changed since.)" * has_new_code,
         "cause": _CAUSES.get(kind) or row["cause"],
         "person": row["requested_by"],
         "age_s": max(0.0, time.time() - row["since_s"]) if row["since_s"] else 0.0,

@@ -392,6 +392,7 @@ def _spec(
         serves=serves,
         chat_approvals=plan.chat_approvals,
         rolls_back=plan.rolls_back,
+        retry_after_update_s=plan.retry_after_update_s or 0.0,
         message_limits={name: limits for name in serves if (limits := plan.agents[name].message_limits)},
         rules=rules or msgspec.UNSET,
         demand=demand_of(plan, types, pools, [inner.demand for inner in plans.values()], owner.density),

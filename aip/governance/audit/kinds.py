@@ -55,7 +55,7 @@ EVENTS = {
     "role": "granted removed",
     "rule": "logged sums",
     "run": """agents_forgotten cancel decide ended evidence_lost history_unreadable not_started pause
-        recoded refused release removed resolve resolved resume retry rollback_waits rolled_back
+        recoded redo refused release removed resolve resolved resume retry rollback_waits rolled_back
         tasks_added update_failing updated""",
     "schedule": "not_started paused removed resumed started trouble",
     "secret": "removed set",
@@ -68,7 +68,7 @@ EVENTS = {
     "supervisor": "escalated gave_up",
     "tell": "failed lost",
     "tool": "repeated",
-    "transcript": "not_filed",
+    "transcript": "not_filed redone",
     "transcripts": "erased",
     "ungoverned": "passed refused",
     "upgrade": "done judged taken_back waits",

@@ -864,6 +864,7 @@ _HANDLERS: dict[type, Any] = {
     msg.Cancel: RunMachine._on_cancel,
     msg.Kill: RunMachine._on_kill,
     msg.RetryFrom: lambda machine, act: run_retries.retry_from(machine._step, machine._task(act.task), act),
+    msg.Redo: lambda machine, act: run_gates.redo(machine._step, machine._task(act.task), act.by),
     msg.ResumeChild: lambda machine, act: run_retries.resume_child(machine._step, act),
     msg.FollowChild: lambda machine, act: run_retries.follow_child(machine._step, act),
     msg.AddTasks: RunMachine._on_add_tasks,

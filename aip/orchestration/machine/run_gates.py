@@ -91,6 +91,15 @@ def resolve(step: RunStep, news: msg.Resolved) -> None:
             )
 
 
+def redo(step: RunStep, task: TaskRun, by: str) -> None:
+    """Repeat the task's waiting work now. Its gates stay open until the attempt shows which of them it still needs."""
+    for unit in task.units.delays if task.units and not step.run.ending else ():
+        if not step.queue.is_due(task, unit):
+            step.delay(task, unit, step.now_s)
+    if step.run.state is RunState.HELD:
+        step.emit(ev.RunMoved(step.now_s, RunState.RUNNING, by))
+
+
 def ask_people(
     step: RunStep,
     attempt: Attempt,

@@ -130,6 +130,13 @@ class RetryFrom(msgspec.Struct, frozen=True):
     keep: bool = False
 
 
+class Redo(msgspec.Struct, frozen=True):
+    """Send the waiting work of a task again, since a person has had some of its recorded steps forgotten."""
+
+    task: str
+    by: str
+
+
 class ResumeChild(msgspec.Struct, frozen=True):
     """The attempt `attempt` of the parent's task takes over this child run, and lends it a budget up to `limits`."""
 
@@ -199,6 +206,7 @@ Input = (
     | Pause
     | Resume
     | RetryFrom
+    | Redo
     | ResumeChild
     | FollowChild
     | AddTasks

@@ -51,6 +51,7 @@ from .limits import LIMITS, plan_limits, refuse_unused_labels, refuse_unused_pri
 from .problem import Problem, invalid, pointed, quoted
 from .reader import (
     BOOLEAN,
+    DURATION,
     TEXT,
     Key,
     LocatedReference,
@@ -187,6 +188,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         refuses_ungoverned=found.read("ungoverned") == "refuse",
         chat_approvals=found.read("chat_approvals"),
         rolls_back=found.read("on_failing_update") == "rollback",
+        retry_after_update_s=found.read("retry_after_update", what="retry_after_update"),
         shows_approvers_steps=found.read("approvers_see") == "steps",
         repeated_tools=tuple(found.read("repeat_framework_tools"))
         if "repeat_framework_tools" in found
@@ -741,6 +743,11 @@ PLAN = map_of(
             "(`alert`), or the previous version returns and retries the failed messages (`rollback`). "
             "An application only alerts.",
             "alert",
+        ),
+        "retry_after_update": Key(
+            DURATION,
+            "After each change of a service's code, the messages that have failed in earlier code are retried, "
+            "if they were first sent at most this long ago. Without this key, AIP only names them.",
         ),
         "ungoverned": Key(
             choice(("allow", "refuse")),

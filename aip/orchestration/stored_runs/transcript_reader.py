@@ -340,6 +340,16 @@ class TranscriptReader:
             return None
         return log if lifetime.is_shown(log, self._now) else None
 
+    def newest(self, *, run: str = "", since_s: float = 0.0) -> Iterator[Log]:
+        """Yield the logs that may have changed since `since_s`, newest first, also hidden ones. They may lack entries."""
+        yield from sorted(self._table.logs.values(), key=lambda log: -log.touched_s)
+        for row in self._files.index.newest(("run", run) if run else ("all",), _NEWEST[0]):
+            if row.filed_us < since_s * 1e6 - 1:
+                return
+            with suppress(Corrupt):  # The work of a damaged file cannot go on anyway.
+                if (log := self._files.read(row.id)) and log.filed_us == row.filed_us:
+                    yield log
+
     def stored(self, on_damage: Callable[[str], object]) -> Iterator[Log]:
         """Yield every transcript on disk with its entries. This ignores the viewer's rights, and includes hidden transcripts.
 

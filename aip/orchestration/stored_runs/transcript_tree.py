@@ -83,7 +83,7 @@ class _TreeWalker:
             return None
         self._looks += 1
         try:
-            for id in _ids_of_call(work, step):
+            for id in ids_of_call(work, step):
                 if id not in self._seen and (log := self._reader.log(id)):
                     self._seen.add(id)
                     self._size_bytes += sum(map(len, log.entries))
@@ -93,7 +93,7 @@ class _TreeWalker:
         return None
 
 
-def _ids_of_call(work: Work, step: StepBegun) -> Iterator[str]:
+def ids_of_call(work: Work, step: StepBegun) -> Iterator[str]:
     """Yield the possible ids of the transcript that the called agent recorded for the call `step`.
 
     Such an id depends on the called agent's run (see `Recorder.open`). If the caller's `work` has no run, there are two

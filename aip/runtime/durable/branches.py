@@ -25,7 +25,7 @@ from typing import Any
 
 from ...errors import AIPError, EffectInDoubt, InvalidPayload
 from .. import codec
-from ..transcripts import typed_values
+from ..transcripts import corrected_results, typed_values
 from ..transcripts.transcript import BRANCH_DEPTH_MAX, AttemptStart, Origin, StepsDiverged
 from . import introspection
 from .declarations import checkpoint_refusal, guard_attributes
@@ -234,7 +234,7 @@ class Branches:
 
         If `kind` is `step` or `effect`, the result of the function `action` is recorded with its Python types.
         """
-        branch, tree = self._current(), None
+        branch, tree, function = self._current(), None, action
         if action is not None:
             tree = _Tree(self, origin.serial, origin.handles, branch.tree.is_effect or kind == "effect")
             self._trees[tree.serial] = tree
@@ -250,7 +250,7 @@ class Branches:
         if not kind or typed_values.tree_of(result) is None:
             return typed_values.unpack(result) if kind else result
         try:
-            value = typed_values.unpack(result)
+            value = corrected_results.unpack(result, function)
         except StepsDiverged as misfit:
             self._misfit = self._misfit or misfit
             raise

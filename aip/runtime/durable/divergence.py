@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import takewhile
 
+from .. import codec
 from ..state.repeat_table import Fact, Repeat, Verdict, judge
-from ..transcripts.transcript import ACTS, Step, StepsDiverged
+from ..transcripts.transcript import ACTS, Redo, Step, StepsDiverged
 from .record_order import Doubt, RecordOrder
 from .replay import Records
 from .sequencer import Lane, RecordedTurn, Slot
@@ -24,11 +25,19 @@ EDIT_OR_READ = (
     f"if the update has changed these steps, {DECLARE_THE_CHANGE}. Otherwise the code reads something that has changed: "
     "read it in `ctx.step`, and give effects a key="
 )
+AFTER_REDO = (
+    "a redo has changed what led to this step, which stays as it was made; make up for the difference yourself and dismiss the "
+    "work, or redo it again with the former value as its --result"
+)
 
 
 class Divergence:
-    def __init__(self, turn: RecordedTurn, id: str, records: Mapping[str, Records]) -> None:
+    def __init__(
+        self, turn: RecordedTurn, id: str, records: Mapping[str, Records], redos: Sequence[Redo] = ()
+    ) -> None:
         self._turn, self._id, self._records = turn, id, records
+        self.redos = redos
+        self._reads = {name for redo in redos for name in redo.reads}
         self.text = ""  # Describes the first point at which the attempt diverged from the records.
         self._orders: dict[Lane, RecordOrder] = {}
         self._time_outs: dict[Lane, TimeOutLengths] = {}
@@ -40,6 +49,10 @@ class Divergence:
 
     def arrive(self, slot: Slot, asked: StepRequest, record: Step) -> None:
         """Raise `StepsDiverged` unless `record`, whose turn it is, surely belongs to the request `asked`."""
+        # A connector's record is found by its key alone, but a redo may have changed the request.
+        is_request = self.redos and asked.kind == "effect" and not asked.has_code
+        if is_request and codec.identity(asked.payload) != codec.identity(record.begun.request):
+            raise self.error(record, asked)
         if (order := self._order(slot.lane)) and (
             doubt := order.arrive(slot.asked, record, _is_authors(asked))
         ):
@@ -79,13 +92,20 @@ class Divergence:
             level = level.lane.parent
         if order and asked.kind in ACTS and not asked.diverged and (doubt := order.act(slot.asked)):
             _forbid_acts(asked, self._unsure(doubt, asked))
+        if asked.kind == "call" and any(f" {name}".endswith(f" {asked.name}") for name in self._reads):
+            asked.diverged = (
+                asked.diverged or f"a redo has named {asked.name} as a read, but that call would act"
+            )
 
     def _admit_new(self, slot: Slot, asked: StepRequest, order: RecordOrder | None) -> None:
         """Raise `StepsDiverged` if a step without a record may be a recorded step in another form."""
         records = slot.lane.records
         if refusal := asked.origin.refusal:
             raise StepsDiverged(refusal[0], hint=refusal[-1], work=self._id)
-        if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
+        kept = (step for step in records.unused(slot.asked) if step.is_kept and asked.kind == "memory")
+        if (
+            other := records.lent(slot.asked) or records.conflict(slot.asked) or next(kept, None)
+        ) is not None:
             raise self.error(other, asked)
         if order and (doubt := order.add(slot.asked)):
             raise self._unsure(doubt, asked)
@@ -107,8 +127,12 @@ class Divergence:
         if not self.text:
             text = self.text = f"this attempt parts from the records of {self._id} at {here}"
             _log.warning("%s", text, extra={"agent": self._turn.agent, "run": self._turn.run})
-        hint = READ_IN_STEPS if self._records[step.begun.lane or ""].is_unchanged(step) else ""
-        return StepsDiverged(text, hint=hint, step=step.begun.number, work=self._id)
+        return StepsDiverged(text, hint=self._hint(step), step=step.begun.number, work=self._id)
+
+    def _hint(self, step: Step) -> str:
+        if step.is_kept:
+            return AFTER_REDO
+        return READ_IN_STEPS if self._records[step.begun.lane or ""].is_unchanged(step) else ""
 
     def check_tools(self, capabilities: Collection[str]) -> None:
         """Raise `StepsDiverged` if an update has removed a tool that a recorded answer of the model has called.
@@ -130,8 +154,7 @@ class Divergence:
                     f"this attempt parts from the records of {self._id}: it would end without step {step.begun.number} "
                     f"({step.begun.name}){lines_of(step)}, or with other values than that was made with"
                 )
-                hint = READ_IN_STEPS if records.is_unchanged(step) else ""
-                raise StepsDiverged(self.text, hint=hint, step=step.begun.number, work=self._id)
+                raise StepsDiverged(self.text, hint=self._hint(step), step=step.begun.number, work=self._id)
         for lane, order in self._orders.items():
             if not lane.name and (doubt := order.end()):
                 raise self._unsure(doubt)

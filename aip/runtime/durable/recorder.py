@@ -140,7 +140,10 @@ class Recorder:
         self._records = lanes_of(before, version)
         self._lanes = Lanes(self._records, is_effect)
         self._numbering = StepNumbering(turn, id, clock, self._lanes, before)
-        self.divergence = Divergence(turn, id, self._records)
+        self.divergence = Divergence(turn, id, self._records, before.redos)
+        if before.redos:  # A forgotten read keeps its data labels.
+            ends = (step.ended for step in before.steps.values() if step.ended)
+            turn.seen_labels(sorted({label for ended in ends for label in ended.labels}))
         self._unrecorded = unrecorded
         # The encoded answer of each `ctx.patched`, by its step's family.
         self._patches = {

@@ -46,6 +46,9 @@ if TYPE_CHECKING:
 
 # The envelope label that carries people's approvals of a message. Only a run or the broker writes it, always as the last label.
 APPROVED = "approved"
+# The label of redone work, which names its latest redo. The digest of a `ctx.effect` has its key but may lack its arguments,
+# which a redo can change. So it includes this label, and no earlier approval covers the effect.
+REDONE = "aip:redone"
 CORRECTED = "corrected:"  # The prefix of `by` in a grant that carries a correction (`correction.py`).
 TOTAL = "total:"  # The prefix of `by` in a grant that carries an approved total (`totals.py`).
 DIGEST_CHARS = 40  # 160 bits in hex. Kept short because an attempt may carry dozens.
@@ -131,7 +134,8 @@ def digest_of(envelope: Envelope) -> str:
     payload = codec.identity(envelope.payload)
     # Include an effect's idempotency key, so that an approval does not cover other effects of the same name.
     if envelope.recipient == OWN:
-        payload = _encode((envelope.idempotency_key, payload))
+        redone = (value for name, value in envelope.labels if name == REDONE)
+        payload = _encode((envelope.idempotency_key, payload, *redone))
     return for_key(
         digest(envelope.run, envelope.sender, envelope.recipient, envelope.capability, payload), envelope
     )

@@ -110,7 +110,7 @@ _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days, dict[str, Client
 # deadlines of time-outs, the answers of `ctx.patched`, and the changes to LangGraph's `configurable`. Version 8 adds the lengths
 # of time-outs that have expired. Version 9 adds the calls of clients. Version 10 has attempts that name their rules.
 # Version 11 has attempts with the tag `B`, which have the only rules. Version 12 adds marks in values (`marks.py`).
-# Version 13 has the large arguments of abandoned calls in pages.
+# Version 13 has the large arguments of abandoned calls in pages. Version 14 adds the entries of redos.
 _WITH_CALLS = Lift(state=lambda state: _encode((*msgspec.msgpack.decode(state, type=list[msgspec.Raw]), {})))
 _WITH_PAGES = Lift(
     state=lambda state: _encode((*msgspec.msgpack.decode(state, type=list[msgspec.Raw]), Root()))
@@ -122,6 +122,7 @@ FORM = Form(
         _WITH_CALLS,
         *(Lift(),) * 3,
         _WITH_PAGES,
+        Lift(),
     )
 )
 
@@ -191,6 +192,17 @@ class StepTable:
             )
         back = [] if id in self.logs else [OpenRecord(log.work, attempt, log.count, log.started_s, now)]
         return [*back, EntryRecord(id, entry, state, now)]
+
+    def decide_redo(self, id: str, count: int, entry: bytes, filed: Log | None, now: float) -> list[Record]:
+        """Return the journal records that append the `entry` of a redo, which was planned from `count` entries.
+
+        It is an attempt of its own, so that one which still runs can append nothing more.
+        """
+        log = self.logs.get(id) or filed
+        if log is None or log.is_erased or log.count != count:
+            raise Superseded("the work has gone on while its redo was planned", hint="repeat the redo")
+        state: State = "interrupted" if log.state == "running" else log.state
+        return [self.decide_open(log.work, filed, now), EntryRecord(id, entry, state, now)]
 
     def apply(self, record: Record | JournalRecord) -> None:
         match record:

@@ -12,6 +12,7 @@ This module does no I/O.
     Spacer           Nothing has happened. An earlier release stored other data here, and later entries keep their places.
     Ungoverned       The code has made a request that bypasses the guard, or tried to. Replays ignore this entry.
     Outcome          The attempt has ended. This entry is missing after a crash.
+    Redo             Between two attempts, a person has had reads forgotten, or has corrected a result (`durable/redo.py`).
 
 Entries are only appended. Each entry has a *place*, which is normally its index in the transcript. A replay gives the agent's
 code the outcomes of steps in the order of their places. Edited code may add a step between two recorded steps. The new step
@@ -333,8 +334,29 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     deadlines: tuple[Deadline, ...] = ()
 
 
+class Redo(msgspec.Struct, frozen=True, array_like=True, tag="r"):
+    """Makes the next attempt redo the work from the step `number`, which has the corrected `result` if there is one."""
+
+    at_s: float
+    number: int
+    forgotten: tuple[int, ...] = ()
+    kept: tuple[int, ...] = ()  # The steps that may have acted, and that the work must come to again.
+    timers: tuple[float, ...] = ()  # The positions of the time-outs that have cut off forgotten steps.
+    reads: tuple[str, ...] = ()  # The names of the calls that only read, by a person's word.
+    result: bytes | None = None
+
+
 Entry = (
-    Attempt | StepBegun | StepEnded | StepCancelled | StepSeen | TimerFired | Spacer | Ungoverned | Outcome
+    Attempt
+    | StepBegun
+    | StepEnded
+    | StepCancelled
+    | StepSeen
+    | TimerFired
+    | Spacer
+    | Ungoverned
+    | Outcome
+    | Redo
 )
 _entry: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(Entry)
 
@@ -428,7 +450,9 @@ class Step:
     ended: StepEnded | None = None
     earlier: list[StepEnded] = field(default_factory=list)
     is_replayed: bool = False  # Whether the next attempt replays the outcome in `ended`.
-    is_dropped: bool = False  # True if a retry has discarded this step, to ask the model again.
+    is_dropped: bool = False  # True if a retry or a redo has discarded this step, to ask it again.
+    is_kept: bool = False  # True if a redo has found that this step may have acted.
+    is_corrected: bool = False  # True if a person has given the result, which no retry discards.
     begun_place: float = 0
     # The position at which the code got the outcome or cancelled the step; 0 if it did neither.
     place: float = 0
@@ -454,7 +478,7 @@ class Step:
 
     @property
     def may_have_acted(self) -> bool:
-        if any(step.may_have_acted for step in self.inner):
+        if self.is_kept or any(step.may_have_acted for step in self.inner):
             return True
         if self.begun.kind not in ACTS or self.ended is None or self.ended.error is None:
             return self.begun.kind in ACTS
@@ -475,6 +499,8 @@ class Transcript:
         self.deadlines: dict[tuple[str, str], Deadline] = {}  # Keyed by the time-out's lane and name.
         # The first report of each ungoverned request over all attempts, keyed by (what was requested, whether it was refused).
         self.ungoverned: dict[tuple[str, bool], Ungoverned] = {}
+        self.redos: list[Redo] = []
+        self._is_redo_due = False  # True if no attempt has followed the latest redo.
         self.starts: list[int] = []  # The index of each attempt's first entry.
         # How long the work had been outside of any step when it was stopped, or infinity if that is not known.
         self.outside_s = math.inf
@@ -504,8 +530,9 @@ class Transcript:
         self._follow_time_outside(entry)
         match entry:
             case Attempt():
-                if entry.is_retry:
+                if entry.is_retry and not self._is_redo_due:
                     self._drop_last_answers()
+                self._is_redo_due = False
                 self.attempts.append(entry)
                 self.starts.append(int(place))
             case Ungoverned():
@@ -529,6 +556,21 @@ class Transcript:
                 self.outcomes[len(self.attempts) - 1] = entry
                 self.deadlines |= {(kept.lane, kept.name): kept for kept in entry.deadlines}
                 self._forget(set(entry.again))
+            case Redo():
+                self._redo(entry)
+
+    def _redo(self, entry: Redo) -> None:
+        self.redos.append(entry)
+        self._is_redo_due = True
+        for number in entry.forgotten:
+            self.steps[number].is_dropped = True
+        for number in entry.kept:
+            self.steps[number].is_kept = True
+        self._forget_timers([place for place in entry.timers if place in self.timers])
+        if entry.result is not None and (ended := (step := self.steps[entry.number]).ended):
+            step.earlier.append(ended)
+            step.ended = StepEnded(entry.number, entry.at_s, entry.result, labels=ended.labels)
+            step.is_dropped, step.is_replayed, step.is_corrected = False, True, True
 
     def _follow_time_outside(self, entry: Entry) -> None:
         """Keep `outside_s` up to date. A clean-up leaves it as it is, so that all its attempts cancel the code alike."""
@@ -574,7 +616,7 @@ class Transcript:
             return
         first, lanes = min(places), set[str]()
         for number, step in self.steps.items():  # A step always precedes its inner steps.
-            if step.place in places or step.begun.lane in lanes:
+            if (step.place in places or step.begun.lane in lanes) and not step.is_corrected:
                 has_failed, was_replayed = bool(step.ended and step.ended.error), step.is_replayed
                 # Keep a successful result that arrived after the agent's code cancelled the step: it is still valid.
                 step.is_replayed &= (
@@ -600,7 +642,8 @@ class Transcript:
         Find the first model call after the last step with side effects. Drop that call and all later steps.
         """
         steps = [step for step in self.steps.values() if not step.is_dropped]
-        acted = max((place for place, step in enumerate(steps) if step.begun.kind in ACTS), default=-1)
+        stays = (step.begun.kind in ACTS or step.is_kept or step.is_corrected for step in steps)
+        acted = max((place for place, is_staying in enumerate(stays) if is_staying), default=-1)
         is_after_model = False
         for step in steps[acted + 1 :]:
             is_after_model = is_after_model or step.begun.kind == "model"

@@ -134,6 +134,8 @@ async def _open(turn: CellTurn, is_effect: bool, sent: bytes, cancels: bool) -> 
         f"{recorder.first_version}/{(twin if is_of_twin else turn.agent).partition('/')[2]}"
     )
     turn.envelope = msgspec.structs.replace(turn.envelope, trace=recorder.trace.for_callees())
+    if redos := recorder.divergence.redos:
+        turn.envelope = approval.with_label(turn.envelope, approval.REDONE, repr(redos[-1].at_s))
     return recorder
 
 

@@ -4,6 +4,7 @@
     the capability's `cost` was paid               pays nothing, even if new code names another cost
     a `ctx.spend` was paid                         pays nothing
     a `ctx.spend` had other amounts                pays only the excess, unless unchanged code may have caused a new cost
+    the same, in work that a person has redone     pays only the excess
     a `ctx.reserve` has ended without an error     reserves and pays nothing, even if new code names other amounts
     the work has waited inside a `ctx.reserve`     reserves and pays only what exceeds the charge of that time
     a `ctx.reserve` has ended with an error        pays again if a step runs in it
@@ -78,7 +79,8 @@ class _Entry:
     def __init__(self, turn: CellTurn, acts: Acts, kind: str, amounts: Mapping[str, int]) -> None:
         self.id = turn.keys.numbered(f"aip.{kind}.{sorted(amounts.items())}")
         self._acts, self._scope, self._version = acts, turn.keys.scope().name, type_of(turn.agent)
-        self._is_replay = acts.is_durable and not (self._scope or turn.keys.steps_run)
+        is_redone = (divergence := getattr(turn.recording, "divergence", None)) and divergence.redos
+        self._is_replay = acts.is_durable and (is_redone or not (self._scope or turn.keys.steps_run))
         self._moves: list[Act] = []
         self.before = self._read(self.id) if self.id in acts.earlier.results else _Cost()
         acts.earlier.results.pop(self.id, None)

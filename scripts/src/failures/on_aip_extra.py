@@ -48,6 +48,10 @@ PROGRAMS = (
                     (_READ, f"await asyncio.wait_for({_READ[6:]}, 20)"),
                 ],
             ),
+            28: Cure(
+                "`retry_after_update`",
+                [("aip_extra.AGENTS}", 'aip_extra.AGENTS, "retry_after_update": "24h"}')],
+            ),
             31: Cure("a key in `message_limits`, since keys take turns", [('{"concurrency": 1}', _TURNS)]),
             32: Cure(
                 "a step that returns only the amount",

@@ -122,16 +122,23 @@ async def perform(ctx: aip.Context, step: dict) -> str:
 
 
 async def work(self, ctx: aip.Context, steps: list[dict]) -> str:
-    """Take the steps, each an act, an update or a pause, and return the result of the last act."""
-    result = ""
+    """Take the steps, each an act, an update, a pause or a read, and return the result of the last act.
+
+    A read gives the amount of the later acts, of which 0 leaves them out, and says whether the work fails after them.
+    """
+    result, read = "", {}
     for step in steps:
         if "point" in step:
             await post("pause", **step)
         elif "update" in step:
             await ctx.update(Books.book)
-        else:
+        elif "read" in step:
+            read = await ctx.step("read", dict, step["read"])
+        elif read.get("usd") != 0:
             with suppress(RuntimeError if step.get("may_fail") else ()):
-                result = await perform(ctx, step)
+                result = await perform(ctx, step | read)
+    if read.get("fails"):
+        raise aip.errors.InvalidPayload("the read was wrong")
     return result
 
 

@@ -18,6 +18,8 @@ async def enqueue(key: str, to: str, amount: int, is_urgent: bool) -> None:
 
 
 async def read_again(key: str) -> None:
-    """Start the work from scratch, since AIP cannot rewind it to a step. Only business keys keep it from paying again."""
     failed = await message_of(key)
-    remember(key, (await platform.retry_message(failed["message"], fresh=True))["message"])
+    (item,) = (await platform.redo_messages("statement", [failed["message"]]))["items"]
+    if not item["done"]:
+        raise RuntimeError(item["error"])
+    remember(key, item["continues"])
