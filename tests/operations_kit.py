@@ -236,7 +236,7 @@ CASES = {
     "redo_messages": lambda shop: case(
         lists("asked_again", ["name"], under="items"), "name", [shop.message("look", "asking")]
     ),
-    "redo_task": lambda shop: case(UsageError, shop.run("approve"), "gate", "name"),
+    "redo_task": lambda shop: case(UsageError, shop.run("deny"), "gate", "name"),
     "failed_messages": lambda shop: case(lists_message(shop.message("fail", "failed")), agent="ops"),
     "retry_messages": lambda shop: case(is_retried(shop, shop.message("fail", "failed")), agent="ops.till"),
     "dismiss_messages": lambda shop: case(lambda count: count == 1, shop.message("fail", "failed")),

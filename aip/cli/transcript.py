@@ -171,7 +171,8 @@ class _Page:
     def _step(self, step: Json) -> Iterator[str]:
         name = ".".join(filter(None, (step["agent"], step["capability"]))) or step["name"]
         took = step["ended_at_s"] and text.duration(step["ended_at_s"] - step["started_at_s"])
-        state = "dropped by a retry" if step["dropped"] else step["state"]
+        state = "corrected by a person" if step.get("corrected") else step["state"]
+        state = "dropped by a retry" if step["dropped"] else state
         yield _joined(f"{step['number']:<3}", step["kind"], name, state, took or "", *_cost(step))
         request, result = step["request"], step["result"]
         if step["kind"] == "model" and isinstance(request.get("messages"), list):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 
 class TranscriptSummary(TypedDict):
@@ -60,7 +60,8 @@ class StepView(TypedDict):
     started_at_s: float
     ended_at_s: float | None
     state: str  # `open` (unanswered), `waiting`, `cancelled` by the code, `succeeded` or `failed`.
-    dropped: bool  # Whether a retry has asked the model again from here.
+    dropped: bool  # Whether a retry or a redo has discarded this step, to ask it again.
+    corrected: NotRequired[bool]  # This is set if a person has given the result in a redo.
     request: Any  # The arguments.
     # Unless `whole` was requested, a model's request omits unchanged fields, and the first `messages` messages of this `step`.
     continues: dict[str, int] | None

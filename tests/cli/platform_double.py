@@ -253,6 +253,9 @@ class Double:
     ) -> None:
         self.acts.append(("decide", run_id, task, approve, comment, *([] if answer is None else [answer])))
 
+    def inbox(self, **filters: Any) -> list[Any]:
+        return []
+
     def approvals(
         self,
         *,

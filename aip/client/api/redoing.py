@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...base.ids import person_name
 from ...errors import AIPError, Denied, NotFound, UsageError, WorkRestored
+from ...messaging.event_ids import is_trigger
 from ...orchestration.stored_runs.redo_plans import RedoPlans
 from ...orchestration.stored_runs.transcripts import transcript_reader
 from ...runtime import codec
@@ -64,10 +65,11 @@ class Redoing:
                 items |= {id: _item(id, None, error)} if named else {}
         plans = await self._plans()
         transcripts = await session.blocking(plans.of_messages, views)
-        for id in (view["message"] for view in views):
+        for id, sender in ((view["message"], view["sender"]) for view in views):
             plan = None
             try:
-                self._check_person(plan := await session.blocking(plans.plan, transcripts.get(id)))
+                plan = await session.blocking(plans.plan, transcripts.get(id))
+                self._check_person("" if is_trigger(sender) else plan.recorded.work.person)
                 if len(items) >= ROWS_MAX:
                     more += 1
                     continue
@@ -156,9 +158,9 @@ class Redoing:
             raise UsageError(f"it is {state}, and only failed and waiting work can be redone", hint=hint)
         return view
 
-    def _check_person(self, plan: Plan) -> None:
+    def _check_person(self, person: str) -> None:
         """Raise `Denied` for another person's work, which only an admin may redo, as with dead letters."""
-        session, person = self._session, plan.recorded.work.person
+        session = self._session
         if (
             session.role not in ("", "admin")
             and person

@@ -194,7 +194,8 @@ function stepView(step, axis, isPriced) {
   const name = [step.agent, step.capability].filter(Boolean).join('.') || step.name.replace(/^aip\.(node|callback)\./, '')
   const ended_s = step.ended_at_s ?? (step.state === 'open' ? axis.until_s : step.started_at_s)
   const {usd_micro, tokens} = step.total_usage
-  const facts = joined([step.dropped && 'dropped by a retry', step.tries > 1 && `${step.tries} tries`])
+  const changed = step.dropped ? 'dropped by a retry' : step.corrected && 'corrected by a person'
+  const facts = joined([changed, step.tries > 1 && `${step.tries} tries`])
   const rails = Array.from({length: Math.min(step.depth, DEPTH_MAX)}, () => html`<span class="rail"></span>`)
   return html`<li aria-level=${step.depth + 1}><details ?open=${!step.hasInner && ['failed', 'waiting'].includes(step.state)}>
     <summary class="row"><span class="what">${rails}${picture(step.state)}<span><b>${text(name)}</b><span class="sr">, ${step.state}</span>${

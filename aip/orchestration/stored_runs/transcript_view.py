@@ -150,7 +150,7 @@ def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: Grants
     state = "open" if ended is None else "waiting" if waits else "failed" if error else "succeeded"
     result = result_of(begun, ended) if ended else None
     typed = tree_of(result) if begun.kind in ("step", "effect", "update") else None
-    return {
+    shown: StepView = {
         "number": begun.number,
         "parent": int(begun.lane[1:]) if begun.lane and begun.lane.startswith("#") else None,
         "kind": begun.kind,
@@ -175,6 +175,9 @@ def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: Grants
         "labels": list(ended.labels) if ended else [],
         "approvals": _approvals(step, granted),
     }
+    if step.is_corrected:
+        shown["corrected"] = True
+    return shown
 
 
 def _outcomes(step: Step) -> list[StepEnded]:

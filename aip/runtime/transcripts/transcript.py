@@ -642,6 +642,8 @@ class Transcript:
         Find the first model call after the last step with side effects. Drop that call and all later steps.
         """
         steps = [step for step in self.steps.values() if not step.is_dropped]
+        if self.redos:  # The steps that a redo has asked again lie before the acts that it has kept.
+            steps.sort(key=lambda step: step.begun_place)
         stays = (step.begun.kind in ACTS or step.is_kept or step.is_corrected for step in steps)
         acted = max((place for place, is_staying in enumerate(stays) if is_staying), default=-1)
         is_after_model = False
