@@ -256,7 +256,7 @@ class Planner:
 
     def _is_called_read(self, step: Step) -> bool:
         is_named = any(_is_named(step, name) for name in self._order.reads)
-        return is_named and not self._is_effect(step.begun.target, step.begun.capability)
+        return is_named and not (step.doubt_key or self._is_effect(step.begun.target, step.begun.capability))
 
 
 def _live(transcript: Transcript) -> list[Step]:
