@@ -172,7 +172,8 @@ class _Page:
     def _step(self, step: Json, running_attempt: int) -> Iterator[str]:
         name = ".".join(filter(None, (step["agent"], step["capability"]))) or step["name"]
         took = step["ended_at_s"] and text.duration(step["ended_at_s"] - step["started_at_s"])
-        state = "dropped by a retry" if step["dropped"] else step["state"]
+        state = "corrected by a person" if step.get("corrected") else step["state"]
+        state = "dropped by a retry" if step["dropped"] else state
         if state == "open" and step["attempt"] == running_attempt:
             state = f"open for {text.duration(max(0.0, time.time() - step['started_at_s']))}"
         yield _joined(

@@ -177,6 +177,8 @@ def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: Grants
     }
     if shown["state"] == "open" and begun.values and begun.values.where:
         shown["where"] = begun.values.where
+    if step.is_corrected:
+        shown["corrected"] = True
     return shown
 
 

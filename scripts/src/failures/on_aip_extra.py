@@ -43,6 +43,10 @@ PROGRAMS = (
                 "`step_timeout_s=20`",
                 [("True)\n    async def settle(", "True, step_timeout_s=20)\n    async def settle(")],
             ),
+            28: Cure(
+                "`retry_after_update`",
+                [("aip_extra.AGENTS}", 'aip_extra.AGENTS, "retry_after_update": "24h"}')],
+            ),
         },
     ),
     Program("aip", "versioned", _FILES, {"changed amount": CHANGED_AMOUNT}, {30: MANAGER.cures[14]}),
