@@ -238,7 +238,7 @@ class StepStore:
             self._keep(self.table.decide_redo(id, count, data, filed, self._clock()))
             work = self.table.logs[id].work
             # The log could never erase a result, so it has only the digest.
-            detail = {
+            detail: dict[str, object] = {
                 **said,
                 "run": work.run,
                 "tenant": work.tenant,

@@ -180,7 +180,7 @@ class Redoing:
         session = self._session
         said = {"by": session.person, "work": work, "from": self._order.step, "comment": self._comment}
         for recorded, entry, _ in plan.in_order():
-            await session.get(session.clients.shard.redo(recorded.work.id, recorded.count, entry, said))
+            await session.get(session.clients.shard.redo(recorded.work.id, recorded.entries, entry, said))
 
 
 def _item(id: str, plan: Plan | None, error: AIPError | None = None) -> RedoneItem:

@@ -69,7 +69,7 @@ def end_holder(home: Home, pulse: Pulse) -> str:
         if pulse.has_debugger or is_traced(pulse.pid):
             return "a debugger is attached to it"
         process.kill()
-    except (OSError, *process_errors()) as error:
+    except process_errors() as error:
         return f"{type(error).__name__}: {error}"
     return ""
 

@@ -52,10 +52,10 @@ class Order(NamedTuple):
 
 
 class Recorded(NamedTuple):
-    """A piece of work with its `count` entries. `is_effect` is true unless its capability is known to be no effect as a whole."""
+    """A piece of work, and the number of its entries. `is_effect` is true unless it is known to be no effect as a whole."""
 
     work: Work
-    count: int
+    entries: int
     transcript: Transcript
     is_effect: bool
 
