@@ -27,9 +27,10 @@ from .storage.settings import VERSION
 if TYPE_CHECKING:
     from .agent import Agent, AgentRef, Context, Principal, Reservation, agent_of, capability
     from .agent.transactions import transaction
+    from .agent.verify import Happened, NotHappened
     from .client import AsyncPlatform, Platform, connect
     from .client.embedded import embed
-    from .errors import AgentFailed, AIPError, EffectFailed, EffectInDoubt, UsageError
+    from .errors import AgentFailed, AIPError, EffectFailed, EffectInDoubt, Outage, UsageError
     from .file import File
     from .gateway.application_routes import routes
     from .message import Message
@@ -51,10 +52,13 @@ __all__ = [
     "EffectFailed",
     "EffectInDoubt",
     "File",
+    "Happened",
     "Kept",
     "LLMAgent",
     "Message",
+    "NotHappened",
     "Orchestrator",
+    "Outage",
     "Platform",
     "Principal",
     "Reservation",
@@ -78,6 +82,9 @@ _MODULES = {
     "EffectInDoubt": "errors",
     "UsageError": "errors",
     "File": "file",
+    "Happened": "agent.verify",
+    "NotHappened": "agent.verify",
+    "Outage": "errors",
     "Kept": "runtime.durable.declarations",
     "LLMAgent": "models",
     "Message": "message",

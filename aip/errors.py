@@ -14,7 +14,7 @@ same details: no program has to parse their texts.
     ├─ AgentFailed          the agent's own code raised; carries the type, the arguments and the user's own file:line
     ├─ InputNeeded          an agent has a question; its caller calls again with the answer (or: InputDeclined)
     ├─ Sleeping             durable work waits until a set time; its caller then calls again
-    ├─ EffectFailed         an effect has certainly changed nothing
+    ├─ EffectFailed         an effect has certainly changed nothing (or: Outage, since its service is away)
     ├─ EffectInDoubt        an effect was started and its outcome is not known
     └─ Corrupt              stored state is damaged; AIP does not guess
 
@@ -33,6 +33,7 @@ from .redaction import redacted
 
 # Error texts are capped, because a payload quoted in an error would leak data and flood the logs.
 TEXT_CHARS_MAX = 8_000
+SERVICE_CHARS_MAX = 100  # The longest name of a service in an `Outage`, which is shown in one line.
 PROBLEMS_SHOWN_MAX = 20  # An error's text lists at most this many of its problems, which fill one screen.
 # This key in `details` marks an error from an effect or tool. The failed call may already have changed something, so it must
 # not be retried.
@@ -380,6 +381,31 @@ class EffectFailed(AIPError):
 
     code = "effect.failed"
     retryable = True
+
+
+class Outage(EffectFailed):
+    """An outside service is away, and the effect or read has changed nothing.
+
+    Raise it as in `Outage("bank", retry_after_s=30)`. The message, task or chat turn then waits without using up attempts, for
+    up to seven days. `details["outage"]` is the name of the service, which `aip status` shows.
+    """
+
+    code = "effect.outage"
+    default_hint = "a message or a task waits for the service by itself; repeat a direct call later"
+
+    def __init__(
+        self, service: str, why: str = "", *, retry_after_s: float | None = None, hint: str = ""
+    ) -> None:
+        if not (isinstance(service, str) and 0 < len(service) <= SERVICE_CHARS_MAX):
+            raise UsageError(
+                f"Outage({service!r:.40}): expected the name of a service, of 1 to {SERVICE_CHARS_MAX} characters"
+            )
+        if retry_after_s is not None and not (isinstance(retry_after_s, int | float) and retry_after_s >= 0):
+            raise UsageError(
+                f"Outage(retry_after_s={retry_after_s!r:.40}): expected a number of seconds, or None"
+            )
+        message = f"{service} has an outage" + (f": {why}" if why else "")
+        super().__init__(message, hint=hint, outage=service, retry_after_s=retry_after_s)
 
 
 class EffectInDoubt(AIPError):

@@ -67,6 +67,7 @@ class ShardCheckpoints:
         shard = ShardClient(peers)
         self._soon = soon
         self._doubt, self._for_agents = shard.doubt, shard.for_agents
+        self.follow_doubt, self.settle = shard.follow_doubt, shard.settle
         self._begin, self._end = (shard.begin_soon, shard.end_soon) if soon else (shard.begin, shard.end)
         if has_database:
             self._begin = shard.begin_before_audit

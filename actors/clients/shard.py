@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from aip.runtime.guard.waiting import Reader, WaitQuery
     from aip.runtime.new_message import NewMessage
     from aip.runtime.state.canary import Tally
-    from aip.runtime.state.doubt import Doubt
+    from aip.runtime.state.doubt import Doubt, Verdict
     from aip.runtime.state.open_doubts import Call
     from aip.runtime.state.version_routing import Upgrade
     from aip.runtime.stranded import Stranded
@@ -198,6 +198,14 @@ class ShardClient(Client):
 
         Return the id of this record, or "" if the list of such effects is full.
         """
+
+    @idempotent
+    async def follow_doubt(self, id: str, has_ended: bool = ..., asks_because: str = ...) -> Doubt | None:
+        """Implement `Doubts.follow_doubt`."""
+
+    @at_most_once
+    async def settle(self, id: str, verdict: Verdict) -> None:
+        """Implement `Doubts.settle`."""
 
     @idempotent
     async def doubts(

@@ -7,7 +7,8 @@ it writes the missing audit entry (E5). Otherwise the effect is in doubt, unless
 An effect's intent precedes its audit entry, and a busy process dies with many effects between the two. Their next attempts find
 them in doubt as well. So the shard journals the process of each open intent, and the review lists those too.
 
-A person resolves a doubt by stating the effect's outcome. The shard then takes these steps in order:
+A person, or the effect's `verify=` function, resolves a doubt by stating the effect's outcome. The shard then takes these
+steps in order:
 
     1  It writes `effect.resolved` to the audit log, and syncs the log.
     2  It journals the outcome, and syncs the journal.
@@ -41,10 +42,11 @@ from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.guard.row_index import Found
 from aip.runtime.guard.waiting import Place, Reader, WaitQuery
 from aip.runtime.ports import CellLost, EffectGrant, NotSent
+from aip.runtime.running_effects import is_running
 from aip.runtime.state import business_keys, effect_table
 from aip.runtime.state.checkpoint import MADE, CheckpointTable
 from aip.runtime.state.checkpoint_records import DoubtRecord, EffectRecord, NamesRecord, OpenIntent
-from aip.runtime.state.doubt import Doubt
+from aip.runtime.state.doubt import Doubt, Verdict
 from aip.runtime.state.doubt_index import DoubtIndex, Roles, agent_name
 from aip.runtime.state.key_names import name_in
 from aip.runtime.state.open_doubts import Call, Caution
@@ -139,17 +141,24 @@ class ShardDoubts:
             self._transactions.remove(key)
             self._wanted.set()
 
-    @handles(ShardClient.doubt)
-    async def _doubt(self, doubt: Doubt, is_audited: bool) -> str:
+    def _reporter(self, doubt: Doubt) -> str:
+        """Return the calling process. Raises `SenderNotAllowed` unless that may speak of `doubt`."""
         peer = PEER.get()
         if (
             peer is not None
             and peer.name not in self._acting
+            and str(peer) != doubt.process
             and peer.name not in (self._table.holder(doubt.agent), EffectsClient.process)
         ):
             raise SenderNotAllowed(
                 f"{peer} may not report an effect in doubt, since it does not hold {doubt.agent}"
             )
+        return str(peer or "")
+
+    @handles(ShardClient.doubt)
+    async def _doubt(self, doubt: Doubt, is_audited: bool) -> str:
+        reporter = self._reporter(replace(doubt, process=""))
+        doubt = replace(doubt, process=doubt.process and reporter)
         if doubt.has_raised:  # The effect's outcome follows, and must not wait for a commit of this record.
             self._keep(DoubtRecord(doubt), DoubtRecord(doubt, False))
             return doubt.id
@@ -157,9 +166,15 @@ class ShardDoubts:
         await self._durable()
         return id
 
-    def _list(self, doubt: Doubt, is_audited: bool) -> str:
+    def _earlier_holders(self) -> list[str]:
         site = self._process.site
-        if site.has_database and (holders := earlier_holders(site.home, self._process.clock())):
+        return earlier_holders(site.home, self._process.clock()) if site.has_database else []
+
+    def _list(self, doubt: Doubt, is_audited: bool) -> str:
+        intent = self._intents.get(self._table.place(doubt.agent, doubt.key))
+        if intent and intent.process != doubt.process and not self._table.doubt_of(doubt.agent, doubt.key):
+            doubt = replace(doubt, process=intent.process, ended_at=0.0)
+        if holders := self._earlier_holders():
             warning = MAY_STILL_RUN.format(" or ".join(holders))
             doubt = replace(doubt, why=f"{doubt.why.replace(ENDED, REPLACED)}; {warning}")
         id, record = self._table.decide_doubt(doubt)
@@ -175,11 +190,41 @@ class ShardDoubts:
         if record.doubt.is_retried:
             self.retried.wanted.set()
             return id
-        _log.warning(
-            WARNING,
-            {"effect": doubt.effect, "agent": agent_name(doubt), "id": id, "command": how_to_resolve(id)},
-        )
+        _warn(record.doubt)
         return id
+
+    @handles(ShardClient.follow_doubt)
+    async def _follow_doubt(self, id: str, has_ended: bool = False, asks_because: str = "") -> Doubt | None:
+        if (doubt := self._table.doubts.get(id)) is None:
+            return None
+        reporter = self._reporter(doubt)
+        if (doubt := await self._follow(id, reporter if has_ended else "", asks_because)) is None:
+            return None
+        await self._durable()
+        # A replaced holder may wake and act, and the audit log may show that the effect has happened after a backup.
+        may_act = self._earlier_holders() or self._table.effect(doubt.agent, doubt.key)[0] == MADE
+        return (replace(doubt, process="", ended_at=0.0) if may_act else doubt).blanked()
+
+    async def _follow(self, id: str, ended_in: str = "", asks_because: str = "") -> Doubt | None:
+        """Note the end of a doubt's try if the process `ended_in` has made it, or if its process is gone."""
+        before = self._table.doubts.get(id)
+        has_ended = (
+            before is not None
+            and before.is_running
+            and (
+                before.process == ended_in
+                # On the embedded host, the threads of a cell that has ended are still in this process.
+                or (before.process not in await self._living() and not is_running(before.key))
+            )
+        )
+        if (doubt := self._table.doubts.get(id)) is None:
+            return None
+        has_ended = has_ended and before is not None and doubt.process == before.process
+        if (followed := doubt.followed(self._process.clock() * has_ended, asks_because)) != doubt:
+            self._keep(DoubtRecord(followed))
+            if doubt.is_retried and not followed.is_retried:
+                _warn(followed)
+        return followed
 
     def announce_hold(self, doubt: Doubt) -> None:
         """Log that work has begun to wait for a decision on the name of a business key."""
@@ -240,13 +285,30 @@ class ShardDoubts:
     @handles(ShardClient.resolve)
     async def _resolve(self, id: str, happened: bool, result: Any, by: str, comment: str) -> None:
         only_clients("resolve an effect")
+        if not happened:
+            await self._follow(id)
+        await self._judge(id, happened, result, by, comment)
+
+    @handles(ShardClient.settle)
+    async def _settle(self, id: str, verdict: Verdict) -> None:
+        if (doubt := self._table.doubts.get(id)) is not None:
+            self._reporter(doubt)
+        happened = verdict.result is not None
+        comment = "" if happened else f"nothing was found {verdict.after_s:g} s or more after the try's end"
+        # The prefix keeps an agent's code from signing with a person's name.
+        await self._judge(
+            id, happened, verdict, f"verify:{verdict.by.removeprefix('verify:')[:200]}", comment
+        )
+
+    async def _judge(self, id: str, happened: bool, result: Any, by: str, comment: str) -> None:
         table, feed = self._table, self._process.feed
         async with self._resolving:
             table.decide_resolve(id, happened, result)
             doubt = table.doubts[id]
             detail = doubt.audited() | {"by": by}
             verdict = {"happened": happened, "comment": comment[:COMMENT_CHARS_MAX]}
-            verdict["result_sha256"] = hashlib.sha256(codec.encode(result)).hexdigest()
+            data = (result.result or codec.NIL) if isinstance(result, Verdict) else codec.encode(result)
+            verdict["result_sha256"] = hashlib.sha256(data).hexdigest()
             await feed.record("effect.resolved", doubt.agent, detail | verdict)
             try:  # The real outcome may have arrived meanwhile.
                 record = table.decide_resolve(id, happened, result)
@@ -442,6 +504,7 @@ class ShardDoubts:
             gives={"type": detail["gives"]} if "gives" in detail else None,
             work=detail.get("retried_by") or (work[0] if work else ""),
             is_retried="retried_by" in detail,
+            process=entry["producer"],
             request=bytes.fromhex(detail.get("request", "")),
             **about,
         )
@@ -450,6 +513,11 @@ class ShardDoubts:
             listed.request,
         ):
             self._list(doubt, is_audited=False)
+
+
+def _warn(doubt: Doubt) -> None:
+    about = {"effect": doubt.effect, "agent": agent_name(doubt), "id": doubt.id}
+    _log.warning(WARNING, about | {"command": how_to_resolve(doubt.id)})
 
 
 def logged_records(

@@ -37,6 +37,7 @@ from .references import (
 )
 from .reservation import Reservation, whole_amounts
 from .turn import Principal as Principal, Turn as Turn, address_of_memory
+from .verify import Verify
 
 if TYPE_CHECKING:
     from enum import Enum
@@ -644,6 +645,10 @@ class Context:
     ) -> Any: ...
     @overload
     async def effect(
+        self, name: str, action: Callable[..., Any], *, verify: Verify, **kwargs: Any
+    ) -> Any: ...
+    @overload
+    async def effect(
         self,
         name: str,
         action: Callable[Concatenate[T, ...], Any],
@@ -697,7 +702,9 @@ class Context:
                 Without a key, repeating the same name and arguments stops the message or task (docs/concepts.md).
             idempotent: Whether the function may run again when its outcome is unknown.
             timeout_s: Seconds. By default the rest of this turn for a function, or `limits.call_timeout_s` (60) for a request.
-            kwargs: The function's keyword arguments. A request takes none.
+            kwargs: The function's keyword arguments. A request takes none. A function under `verify` is not passed on: it
+                looks the effect up when that is in doubt. It gets the same arguments, or the request, and returns
+                `aip.Happened`, `aip.NotHappened`, or None if it does not know (docs/guides/effects.md).
 
         Raises:
             EffectInDoubt: This attempt or an earlier one began the effect, and its outcome is unknown, as after a timeout.

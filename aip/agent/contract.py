@@ -28,6 +28,7 @@ from ..runtime.terms import OF_FUNCTIONS, PLAIN, Approval, Terms, check_once_nam
 from .context import Context
 from .method_calls import guarded
 from .reservation import with_micro_dollars
+from .verify import Verify, check_verify
 
 F = TypeVar("F", bound=Callable[..., Any])
 # The prefix of the attributes that hold the functions in `tools`. Its dot avoids clashes with user attributes.
@@ -47,6 +48,7 @@ class Mark:
     once_per: tuple[str, ...] = ()
     once_as: str = ""
     may_repeat: bool = False
+    verify: Verify | str | None = None
 
 
 @overload
@@ -66,6 +68,7 @@ def capability(
     once_per: str | Sequence[str] | None = None,
     once_as: str = "",
     may_repeat: bool = False,
+    verify: Verify | str | None = None,
 ) -> Callable[[F], F]: ...
 def capability(
     function: Any = None,
@@ -81,6 +84,7 @@ def capability(
     once_per: str | Sequence[str] | None = None,
     once_as: str = "",
     may_repeat: bool = False,
+    verify: Verify | str | None = None,
 ) -> Any:
     """Mark a method as a capability: `@capability`, or `@capability("domain.name", cost={"tool_calls": 1}, timeout_s=30)`.
 
@@ -102,6 +106,8 @@ def capability(
         once_as: The name of that key. By default it is `CLASS.CAPABILITY`, as in `account.collect`.
         may_repeat: Let a model call it again with equal arguments in one turn. The effects of such a call
             otherwise wait for an approval.
+        verify: For an effect, a function or the name of a method that looks it up when it is in doubt. That gets the call's
+            arguments, and returns `aip.Happened`, `aip.NotHappened`, or None if it does not know.
 
     Raises:
         UsageError: The name is taken, or the method is unsupported. A method must not have `*args`, `**kwargs` or positional-only
@@ -139,6 +145,7 @@ def capability(
             approval,
             *once,
             bool(may_repeat),
+            verify=verify,
         )
         return guarded(method)
 
@@ -160,6 +167,7 @@ class Capability:
     # The manifest fields that offer the capability as an MCP resource or prompt; usually empty.
     offered_as: Mapping[str, Any]
     terms: Terms = PLAIN
+    verify: Verify | str | None = None
     _takes: Any = field(default=None, repr=False)
     _gives: Any = field(default=None, repr=False)
     file_parameters: tuple[str, ...] = ()  # The parameters that can hold files; set by the first `bind`.
@@ -198,6 +206,8 @@ class Capability:
             raise cannot_stream(f"{owner.__name__}.{method}: an effect cannot stream its result")
         if mark.once_per:
             _check_once_per(f"{owner.__name__}.{method}", function, kind, mark, context_parameter)
+        if mark.verify is not None:
+            check_verify(owner, name, function, mark.verify, mark.effect, context_parameter)
         once_as = mark.once_as or (
             OF_FUNCTIONS + name if mark.once_per and method.startswith(FUNCTIONS) else ""
         )
@@ -209,9 +219,8 @@ class Capability:
             once_as=once_as,
             may_repeat=mark.may_repeat,
         )
-        return cls(
-            name, method, kind, doc, mark.cost, mark.timeout_s, context_parameter, owner, offered_as, terms
-        )
+        how = mark.cost, mark.timeout_s, context_parameter
+        return cls(name, method, kind, doc, *how, owner, offered_as, terms, mark.verify)
 
     @property
     def is_function(self) -> bool:

@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 from ..base.ids import ONCE, UNDOABLE
 from ..errors import UsageError
 from .turn import Turn
+from .verify import LOOK_UP, Verify, bound_look_up, check_fit, check_not_looking
 
 if TYPE_CHECKING:
     from ..runtime.durable.turn_keys import TurnKeys
@@ -28,6 +29,7 @@ class EffectOptions(TypedDict, total=False):
     key: str | None
     idempotent: bool
     timeout_s: float | None
+    verify: Verify
 
 
 def is_transaction(action: Any) -> bool:
@@ -101,6 +103,7 @@ async def run_step(
     """Run or replay the step of a `ctx.step`."""
     from ..runtime.durable.turn_keys import Scope
 
+    check_not_looking()
     check_name("step", name)
     if not callable(function):
         raise UsageError(
@@ -130,15 +133,32 @@ async def run_effect(
 
     keys = unbroken(turn).keys
     check_undoable(turn, key)
+    look_up = None
+    # Any other value is the function's own, as `verify=False` is for a client of HTTP.
+    if callable(verify := kwargs.get("verify")):
+        kwargs = {word: value for word, value in kwargs.items() if word != "verify"}
+        if idempotent or is_transaction(action):
+            raise UsageError(
+                f"effect({name!r}): a transaction or an idempotent effect is repeated without a look-up",
+                hint="leave out `verify`",
+            )
+        given = args if callable(action) else (action,)
+        check_fit(f"effect({name!r})", verify, *given, **kwargs)
+        look_up = bound_look_up(verify, *given, **kwargs)
     if callable(action):
         action = bound_function(keys, f"effect({name!r})", action, args, kwargs)
     elif args or kwargs:
         raise UsageError(
             f"effect({name!r}): a request to a connector takes no further arguments",
-            hint="put them into the request; the options are key, idempotent and timeout_s",
+            hint="put them into the request; the options are key, idempotent, timeout_s and verify",
         )
     under = functools.partial(perform, turn, name, action, idempotent or is_transaction(action), timeout_s)
-    result = await (under(key) if key else keys.keyless.effect(name, action, under))
+    outer = LOOK_UP.get()
+    LOOK_UP.set(look_up)
+    try:
+        result = await (under(key) if key else keys.keyless.effect(name, action, under))
+    finally:
+        LOOK_UP.set(outer)  # Not `reset`, which fails if garbage collection runs this in another context.
     # An earlier, durable turn may have performed this same effect. Its stored result is then packed with its types.
     return unpack(result) if callable(action) and not turn.is_durable else result
 
@@ -149,6 +169,7 @@ def unbroken(turn: Turn) -> Turn:
     User code may have caught the error the first time. Durable turns are not checked here, since they get the same check when
     their steps are recorded.
     """
+    check_not_looking()
     if not turn.is_durable and turn.keys.misuse is not None:
         raise turn.keys.misuse
     return turn

@@ -397,6 +397,8 @@ def show_backlog(session: Session, services: Sequence[Json] | None) -> None:
         name = f"{service['project']}/{service['service'] or '-'}".removeprefix("default/")
         agents = [("(all)", service)] * (len(service["agents"]) > 1) + sorted(service["agents"].items())
         rows += [{**counts, "service": name, "agent": agent} for agent, counts in agents]
+        for away, count in sorted(service.get("outages", {}).items()):
+            session.write(text.line(f"outage   {away} holds up {text.count(count, 'message')} of {name}"))
     if rows:
         session.write("")
         show_rows(session, rows, BACKLOG_COLUMNS, nothing="")

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from ..base.ids import EVENTS, is_channel, served_parts, type_of
+from ..runtime.outages import service_away
 from .addresses import is_url
 from .states import ENDED, Message, MessageProgress, State, age_from
 
@@ -32,6 +33,7 @@ class _Counts:
 
     def __init__(self) -> None:
         self.by_kind: Counter[str] = Counter()
+        self.outages: Counter[str] = Counter()  # The ready messages that wait for a service, by its name.
         # The number of ready messages, by the time since which they are ready.
         self._ready: Counter[float] = Counter()
         self._times: list[float] = []  # A heap of those times. It may contain stale entries.
@@ -48,12 +50,13 @@ class _Counts:
     def shown(self, now: float) -> Backlog:
         while self._times and self._times[0] not in self._ready:
             heapq.heappop(self._times)
-        return {
+        backlog: Backlog = {
             "ready": self.by_kind["ready"],
             "oldest_s": max(0.0, now - self._times[0]) if self._times else 0.0,
             "running": self.by_kind["running"],
             "waiting": self.by_kind["waiting"],
         }
+        return {**backlog, "outages": dict(self.outages)} if self.outages else backlog
 
 
 class BacklogIndex:
@@ -73,6 +76,10 @@ class BacklogIndex:
         if is_ready:
             # A failed attempt does not make a message younger, but the end of a wait does.
             counts.add_ready(max(age_from(message, progress), 0.0 if progress.error else progress.at), count)
+        if is_ready and progress.is_stalled and (service := service_away(progress.error)):
+            counts.outages[service] += count
+            if not counts.outages[service]:
+                del counts.outages[service]
         if not counts.by_kind.total():
             del self._counts[address]
 
@@ -103,3 +110,5 @@ def _add(total: Backlog, more: Backlog) -> None:
     for kind in ("ready", "running", "waiting"):
         total[kind] += more[kind]
     total["oldest_s"] = max(total["oldest_s"], more["oldest_s"])
+    if "outages" in more:
+        total["outages"] = dict(Counter(total.get("outages", {})) + Counter(more["outages"]))

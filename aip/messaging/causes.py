@@ -15,7 +15,7 @@ _CODES = {
     "capability": "unknown",
     "cluster": "invalid not_launched",
     "consensus": "compacted log_broken no_member not_fetched not_now not_proposed out_of_step superseded",
-    "effect": "call_refused failed in_doubt not_taken",
+    "effect": "call_refused failed in_doubt not_taken outage unanswered",
     "effects": "invalid",
     "event": "timeout",
     "expression": "failed invalid",

@@ -6,7 +6,8 @@
     any other retryable error                  it gets `FAILURES_MAX` attempts, or two if the error is a bug
     any other error                            it ends
 
-A message does not stall if a person is waiting for it in a conversation. If the sender set an `attempts` limit, every failed
+A message for which a person waits in a conversation stalls only for a named service, and not for a model.
+If the sender set an `attempts` limit, every failed
 attempt counts towards it, even in an outage. A queued effect is retried for its `keep_s` seconds. A message to a URL is retried
 for a day. If an error requests a delay, no retry comes sooner.
 
@@ -34,7 +35,7 @@ from ..errors import MAY_HAVE_ACTED, AIPError, ErrorRecord, InputNeeded, Refused
 from ..runtime import notifications
 from ..runtime.backoff import Backoff, asked_in, ends_chat_turn
 from ..runtime.guard.conversations import conversation_owner
-from ..runtime.outages import CALLEE, COSTLY, PROBE, PROBED, RESTARTS, outside_cause
+from ..runtime.outages import CALLEE, COSTLY, PROBE, PROBED, RESTARTS, outside_cause, service_away, stall_s
 from .addresses import is_url
 from .message_limits import KEPT_S
 from .states import Message, MessageProgress, State, age_from
@@ -44,12 +45,6 @@ BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # Pauses of 1, 4, 16 and 60 s outl
 COSTLY_FAILURES_MAX = 12
 COSTLY_BACKOFF = Backoff(initial_s=1.0, factor=4.0, max_s=900.0)  # Twelve attempts span an hour and a half.
 STALL_BACKOFF = Backoff(initial_s=1.0, max_s=30.0)
-# During an outage, a message waits at least this fraction of its age between attempts. So old work is retried less often. That
-# matters because each attempt must read and extend the work's log of steps.
-AGE_SHARE = 0.05
-STALL_PAUSE_S_MAX = 900.0  # About 800 attempts in seven days.
-CROWD_SPACING_S = 0.5
-CROWD_PAUSE_S_MAX = 3_600.0
 WOKEN_MAX = 4
 # During an outage, a retry normally checks first whether the outage is over. That check might wrongly keep failing, so after a
 # delay the work is rerun without it. These are the delays before the first such rerun, the second, and so on. With the original
@@ -64,7 +59,9 @@ PROBE_CHARS_MAX = 2_000
 _PROBE_DETAILS = RESTARTS, CALLEE, "unit", "wanted"
 LOOKED_AT_MAX = 100  # The maximum number of stalled messages that are considered for waking.
 
-Cause = tuple[str, str]  # An agent type, and the exhausted account if a budget is the cause.
+Cause = tuple[
+    str, str
+]  # An agent type, and the exhausted account or the service that is away, if there is one.
 
 
 class Retry(NamedTuple):
@@ -95,14 +92,12 @@ def retry_after(
     failures, asked_s = progress.failures + 1, asked_in(error.details)
     if message.attempts and failures + progress.stalls >= message.attempts:
         return None
-    if error.details.get(MAY_HAVE_ACTED) or (is_turn and ends_chat_turn(error.details)):
+    is_urgent = (is_turn or person_waits(message)) and not service_away(error)
+    if error.details.get(MAY_HAVE_ACTED) or (is_turn and is_urgent and ends_chat_turn(error.details)):
         return None
-    is_patient = not (is_turn or person_waits(message) or message.keep_s or is_url(message.recipient))
+    is_patient = not (is_urgent or message.keep_s or is_url(message.recipient))
     if is_patient and outside_cause(error):
-        least_s = max(
-            min(age_s * AGE_SHARE, STALL_PAUSE_S_MAX), min(crowd * CROWD_SPACING_S, CROWD_PAUSE_S_MAX)
-        )
-        own_s = max(STALL_BACKOFF.plain_s(progress.stalls + 1), least_s)
+        own_s = max(STALL_BACKOFF.plain_s(progress.stalls + 1), stall_s(age_s, crowd))
         if _is_start(message, error):
             own_s = max(own_s, START_BACKOFF.plain_s(progress.starts + 1))
         return Retry(Backoff(own_s, max_s=own_s).pause_after_s(1, asked_s, rng), is_stall=True)
@@ -159,7 +154,7 @@ def keeps_place(message: Message, progress: MessageProgress) -> bool:
 
 
 def cause_of(message: Message, error: ErrorRecord) -> Cause:
-    account = error.details.get("account") if outside_cause(error) == "budget" else None
+    account = error.details.get("account") if outside_cause(error) == "budget" else service_away(error)
     return base_type(message.recipient), str(account or "")
 
 

@@ -22,13 +22,15 @@ class Backlog(TypedDict):
     """Counts of open messages.
 
     `ready` counts those that could run but do not, also if they wait for a retry, and `oldest_s` is the age of the oldest of
-    them. `waiting` counts timers, sleeping work, and work that waits for a person or an outside event.
+    them. `waiting` counts timers, sleeping work, and work that waits for a person or an outside event. `outages` counts the
+    ready ones that wait for an outside service, by its name, if there are any.
     """
 
     ready: int
     oldest_s: float
     running: int
     waiting: int
+    outages: NotRequired[dict[str, int]]
 
 
 class ServiceBacklog(Backlog):

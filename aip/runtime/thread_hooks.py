@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 from ..errors import EffectFailed, UsageError
 from .current_turn import current_turn
 from .django_connections import released
+from .running_effects import note_job, run_job
 
 T = TypeVar("T")
 Hook = Callable[[], AbstractContextManager[Any]]
@@ -66,8 +67,12 @@ def run_hooked(job: Callable[[], T], *, is_effect: bool = False, is_continued: b
     `is_effect` says that the job is the whole function of an effect. Only then does a hook's failure prove that the effect did
     not happen: any other job may be part of an effect that has acted already. `is_continued` is as in `released`.
     """
-    with released(is_continued=is_continued):
-        return _within(tuple(HOOKS), job, is_effect)
+
+    def hooked() -> T:
+        with released(is_continued=is_continued):
+            return _within(tuple(HOOKS), job, is_effect)
+
+    return run_job(hooked, is_effect)
 
 
 def _within(hooks: tuple[Hook, ...], job: Callable[[], T], is_effect: bool) -> T:
@@ -132,7 +137,9 @@ def hook_pools() -> None:
         isolated = getattr(sys.modules.get("concurrent.futures.interpreter"), "InterpreterPoolExecutor", ())
         if submitted in _newest and not isinstance(pool, isolated):
             function = _hooked(function, pool._max_workers == 1)
-        return submit(pool, function, *arguments, **named)
+        future = submit(pool, function, *arguments, **named)
+        future.add_done_callback(note_job())  # A job that waits for a thread may act later too.
+        return future
 
     _newest[:] = [submitted]
     setattr(ThreadPoolExecutor, "submit", submitted)  # noqa: B010 - mypy takes no assignment to a method

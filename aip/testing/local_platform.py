@@ -119,7 +119,7 @@ class LocalPlatform:
         self.approvals: list[ApprovalWait] = []  # The requests that the approver received.
         self.answers = dict(answers or {})
         self.audit = MemoryAudit()
-        self.checkpoints = MemoryCheckpoints(uuid.uuid4().hex)
+        self.checkpoints = MemoryCheckpoints(uuid.uuid4().hex, self.clock)
         self.steps = MemorySteps()
         self.limits = limits
         self._kinds = kinds
@@ -274,6 +274,7 @@ class LocalPlatform:
         `id` is `details["doubt"]` of the `EffectInDoubt` error. Afterwards the test must repeat the call that raised the error.
         """
         table = self.checkpoints.table
+        self.checkpoints.followed(id)
         table.apply(table.decide_resolve(id, happened, result))
 
     @property

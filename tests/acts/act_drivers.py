@@ -38,6 +38,7 @@ class Driver:
         self.office, self.outside, self.road, self.name = office, office.outside, ROADS[road], name
         self.runs: list[str] = []
         self.plan_keys: dict = {}  # Further keys for the plans of the cell's runs.
+        self.attempts = 1  # Those of each task. With one, only a test retries it.
         self._url, self._decided = "", set()
 
     @property
@@ -83,7 +84,7 @@ class Driver:
         return self._submit(task | {"for_each": amounts, "max_parallel": 1})
 
     def _submit(self, task: dict) -> Run:
-        plan = self.office.plan(self.name, {self.name}, **_only(task), **self.plan_keys)
+        plan = self.office.plan(self.name, {self.name}, **_only(task, self.attempts), **self.plan_keys)
         return self._follow(self.office.platform.submit(plan, {}))
 
     def _follow(self, run: str) -> Run:
@@ -278,10 +279,10 @@ class Driver:
                     self.office.platform.cancel(run)
 
 
-def _only(task: dict) -> dict:
-    """Return the keys of a plan that has this task alone. Only a test retries it."""
+def _only(task: dict, attempts: int = 1) -> dict:
+    """Return the keys of a plan that has this task alone."""
     return {
-        "tasks": {"pay": task | {"retry": {"attempts": 1}}},
+        "tasks": {"pay": task | {"retry": {"attempts": attempts}}},
         "outputs": {"pay": "${{ tasks.pay.output }}"},
     }
 

@@ -69,6 +69,8 @@ class Outside:
         self.faults: dict[
             str, str
         ] = {}  # The fault of each cell's next payment: `DECLINED`, `BUSY`, `BROKEN` or `LOST`.
+        # The cells whose bank is away, and so answers 429, each with the number of requests that it has turned away.
+        self.outages: dict[str, int] = {}
         self.invoices: dict[str, tuple[str, int]] = {}  # The cell and amount of each x402 payment, by nonce.
         ledger.touch()
         facilitator.instead = {"verify": self._verify, "settle": self._settle}
@@ -115,8 +117,20 @@ class Outside:
         with self._lock, self._ledger.open("a") as ledger:
             print(name, usd, file=ledger)
 
+    def _is_away(self, name: str) -> bool:
+        with self._lock:
+            if name in self.outages:
+                self.outages[name] += 1
+            return name in self.outages
+
+    def end_outage(self, name: str) -> None:
+        with self._lock:
+            del self.outages[name]
+
     def _pay(self, name: str, usd: int) -> tuple[int, str]:
         self.pause(name, "begun")
+        if self._is_away(name):
+            return 429, BUSY
         if (fault := self.faults.pop(name, "")) in (DECLINED, BUSY):
             return 429 if fault == BUSY else 402, fault
         self._book(name, usd)
@@ -150,7 +164,11 @@ class Outside:
             return self._pay(**body)
         if path == "/fault":  # A transaction books by itself.
             self.pause(body["name"], "begun")
+            if self._is_away(body["name"]):
+                return 429, BUSY
             return {DECLINED: 402, BUSY: 429}.get(fault := self.faults.pop(body["name"], ""), 200), fault
+        if path == "/find":
+            return (200, f"receipt {count}") if (count := len(self.paid(body["name"]))) else (404, "")
         if path == "/pause":
             self.pause(**body)
             return 200, ""

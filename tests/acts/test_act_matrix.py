@@ -3,6 +3,7 @@
     act_table.py      the right outcome of each cell
     act_checks.py     what each check does, on any road
     once_checks.py    the same for business keys
+    healing_checks.py the same for outages and look-ups
     act_drivers.py    how each road is used
     act_office.py     the application, in a process that the tests kill
     act_outside.py    the ledger, which is the witness
@@ -22,12 +23,19 @@ from act_checks import CHECKS, VARIANTS, Check, Unexpected, rule_for
 from act_drivers import Driver, driver_of
 from act_office import Office, opened
 from act_table import CELLS
+from healing_checks import HEALING_CHECKS, HEALING_VARIANTS
 from once_checks import ONCE_CHECKS
 from simulation.roads import ROADS
 
 from aip.errors import PlanInvalid
 
 OF_VARIANTS = {
+    ("function", "thread_goes_on"): "settles itself",
+    ("capability", "thread_goes_on"): "settles itself",
+    ("capability", "once_outage"): "waits it out",
+    ("function", "once_verified_after_intent"): "verified",
+    ("capability", "once_verified_after_intent"): "verified",
+    ("connector", "once_verified_after_act"): "verified",
     ("listed_mcp", "final_error"): "doubt",
     ("capability", "scheduled_repeat"): "uses none",
     ("function", "entered_restart"): "doubt",
@@ -42,7 +50,7 @@ EXPECTED = {cell: outcome for cell, outcome in (CELLS | OF_VARIANTS).items() if 
 
 
 def check_of(cell: Cell) -> Check:
-    return (CHECKS | ONCE_CHECKS | VARIANTS)[cell[1]]
+    return (CHECKS | ONCE_CHECKS | HEALING_CHECKS | VARIANTS | HEALING_VARIANTS)[cell[1]]
 
 
 def in_order() -> list[Cell]:

@@ -9,6 +9,7 @@ import aip
 from aip.actors.root.admission import RunQueued, Runs
 from aip.actors.root.pools import Pools
 from aip.messaging import retries
+from aip.runtime import outages
 from aip.runtime.backoff import Backoff
 from aip.testing import application
 
@@ -44,7 +45,7 @@ def short_attempts(monkeypatch):
     monkeypatch.setattr("aip.actors.broker.process.ATTEMPT_S", 0.2)
     for name in "BACKOFF", "STALL_BACKOFF":
         monkeypatch.setattr(retries, name, Backoff(0.01, max_s=0.01))
-    monkeypatch.setattr(retries, "CROWD_SPACING_S", 0.0)
+    monkeypatch.setattr(outages, "CROWD_SPACING_S", 0.0)
 
 
 def test_the_backlog_of_a_cancelled_service_names_the_end_of_the_service():

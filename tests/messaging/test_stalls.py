@@ -26,6 +26,7 @@ from aip.governance.projects import QuotaExceeded
 from aip.messaging import Delivery, Message, Messages, State, retries
 from aip.messaging.message_limits import KEPT_S
 from aip.models.errors import CutOff, QuotaExhausted, RateLimited, Rejected, Unreachable
+from aip.runtime import outages
 from aip.runtime.guard.conversations import conversation_key
 from aip.runtime.journal.records import Record
 from aip.runtime.outages import PROBED, RESTARTS
@@ -116,7 +117,7 @@ def test_message_survives_a_day_long_outage_without_counting_failures(failing, e
     world.passes(24 * HOUR_S)
     assert world.state("m") in (State.SCHEDULED, State.WORKING)
     assert (world.messages.get("m")[1].failures, world.attempts["m"] < 250) == (0, True)
-    world.heals(1.3 * retries.STALL_PAUSE_S_MAX)
+    world.heals(1.3 * outages.STALL_PAUSE_S_MAX)
     assert (world.done, len(world.messages.stalled)) == (["m"], 0)
 
 
@@ -272,7 +273,7 @@ def test_non_durable_work_starts_five_times_in_the_longest_outage(failing):
     assert len(world.starts) == 2
     world.passes(KEPT_S - 2 * HOUR_S)
     assert len(world.starts) == retries.FAILURES_MAX
-    world.heals(1.3 * retries.STALL_PAUSE_S_MAX)
+    world.heals(1.3 * outages.STALL_PAUSE_S_MAX)
     assert world.done == ["m"]
 
 

@@ -32,6 +32,7 @@ from ...agent.effects import is_transaction
 from ...agent.file_values import load_files
 from ...agent.files import answer_with_files
 from ...agent.method_calls import admitted
+from ...agent.verify import LOOK_UP
 from ...base.system.log_taps import keep_enabled, printed_record, tap, without_log_files
 from ...errors import (
     AgentFailed,
@@ -53,6 +54,7 @@ from ...runtime.durable.state_marks import declare, restored
 from ...runtime.durable.turn_keys import Scope, TurnKeys
 from ...runtime.guard.credential import MAY, condition
 from ...runtime.guard.question import Question
+from ...runtime.running_effects import Try
 from ...runtime.terms import Approval, Function
 from ...runtime.transcripts.transcript import Origin
 from ...runtime.transcripts.typed_values import unpack_error
@@ -84,6 +86,7 @@ SENDING = (
 # The host calls whose answers may be converted to a declared type.
 CONVERTED = ("call", "call_own", "event", "ask_caller")
 # The host calls during which the agent's own code runs and can make further host calls.
+THREAD_LOOK_S = 0.05
 NESTING = ("call_own", "step", "update")
 STEPS = (
     *NESTING,
@@ -232,6 +235,8 @@ class Guest:
             case wire.Act(call=number):
                 if (pending := self._actions.get(number)) is not None:
                     self._acting[number] = pending[1].run(self._start, self._act(number, pending[0]))
+                else:  # The parent counts an effect as running until it has this frame.
+                    self.send(wire.Acted(number, error=to_record(Cancelled("the call was dropped"))))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
@@ -239,9 +244,18 @@ class Guest:
         task.add_done_callback(self._tasks.discard)
         return task
 
+    def refuse_verify(self, name: str, verify: object) -> None:
+        if verify is not None and not self.is_playback:
+            raise UsageError(
+                f"{name}: `verify` does not work in a sandbox",
+                hint="leave it out, or let an agent outside the sandbox perform the effect, and call that agent",
+            )
+
     def _load(self, frame: wire.Load) -> None:
         try:
             kind = AgentType("", frame.entry, CODE, config=frame.config or {})
+            for spec in kind.load().capabilities.values():
+                self.refuse_verify(spec.name, spec.verify)
             described = codec.encode(None if frame.agent else manifest(kind.load()))
             if frame.config is not None:
                 self._agents[frame.agent] = kind.make()
@@ -349,8 +363,13 @@ class Guest:
             raise
         if spec.context_parameter is not None:
             arguments[spec.context_parameter] = turn.context
-        with admitted(turn, spec):
-            return await self._run_method(turn, spec, getattr(agent, spec.method), arguments, streaming)
+        with admitted(turn, spec), (own := Try("")).acting():
+            try:
+                return await self._run_method(turn, spec, getattr(agent, spec.method), arguments, streaming)
+            finally:
+                # An effect has not ended while its thread runs. If that takes too long, the parent ends this process.
+                while spec.terms.effect and turn.is_stopped and own.has_jobs:  # noqa: ASYNC110 - threads change it
+                    await asyncio.sleep(THREAD_LOOK_S)
 
     async def _run_method(
         self, turn: GuestTurn, spec: Capability, method: Any, arguments: dict[str, Any], streaming: bool
@@ -692,6 +711,7 @@ class GuestTurn:
         bound: Callable[[], Any] | None = None,
         marks: tuple[bytes, ...] = (),
     ) -> Any:
+        self._guest.refuse_verify(name, LOOK_UP.get())
         if is_transaction(bound):
             raise UsageError(
                 f"effect({name!r}): aip.transaction does not work in a sandbox",
@@ -702,6 +722,7 @@ class GuestTurn:
         )
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
+        self._guest.refuse_verify(connector, LOOK_UP.get())
         return await self._guest.host_call(
             self, "ask_effect", (connector, request, key, timeout_s), key=key, request={"": request}
         )

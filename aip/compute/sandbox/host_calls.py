@@ -77,6 +77,7 @@ from ...errors import (
 from ...runtime import codec
 from ...runtime.durable.turn_keys import Scope
 from ...runtime.guard.question import Question
+from ...runtime.running_effects import note_job
 from ...runtime.terms import WAIT_S_MAX, Approval, Function
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...runtime.turns.actions import URI_CHARS_MAX
@@ -253,6 +254,9 @@ class _Note(_Arguments, frozen=True):
 
 A = TypeVar("A", bound=_Arguments)
 Send = Callable[[wire.ToChild], Awaitable[None]]
+# The effects that the child is performing, by their calls' numbers. Each has the function that reports its end, which may come
+# after its turn's (`runtime/running_effects.py`).
+Acting = dict[int, Callable[[], object]]
 
 
 class HostCalls:
@@ -261,7 +265,10 @@ class HostCalls:
     `send` sends a frame to the child. `saved` is called with each checkpoint once the checkpoint is durable.
     """
 
-    def __init__(self, ctx: Context, send: Send, saved: Callable[[Any], None], turn: int = 0) -> None:
+    def __init__(
+        self, ctx: Context, send: Send, saved: Callable[[Any], None], turn: int, acting: Acting
+    ) -> None:
+        self._acting = acting
         self.code = RemoteCode(self._settle, self._unwind)
         self._turn = turn
         self._unwinding: float | None = None
@@ -507,6 +514,8 @@ class HostCalls:
         async def action() -> Any:
             self._claims[call.number] = AROUND.get()
             await self._send(wire.Act(call.number))
+            if call.verb == "effect" and not done.done() and call.number not in self._acting:
+                self._acting[call.number] = note_job()
             acted = await done
             if acted.error is not None:
                 raise self.trusted_error(acted.error)

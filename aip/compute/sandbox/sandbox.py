@@ -44,7 +44,7 @@ from ...runtime.terms import ONCE_NAME, Approval
 from ...runtime.token_bucket import TokenBucket
 from . import playback as played, wire
 from .confinement import Playback
-from .host_calls import HostCalls, trusted_error
+from .host_calls import Acting, HostCalls, trusted_error
 from .host_features import Demand, HostFeatures
 from .limits import (
     CANCEL_S,
@@ -84,6 +84,7 @@ class Sandbox:
         self._reader = reader
         self._writer = writer
         self._turns: dict[int, _Turn] = {}
+        self._acting: Acting = {}
         # The context variables for logging, by turn number. They outlive the turn, because the turn's threads may still log.
         self._contexts: dict[int, contextvars.Context] = {}
         self._numbers = itertools.count(1)
@@ -199,7 +200,7 @@ class Sandbox:
             to_record(error) if error is not None else None,
         )
         turn = self._turns[begin.turn] = _Turn(
-            begin.turn, ctx, HostCalls(ctx, self._send, self._saved, begin.turn)
+            begin.turn, ctx, HostCalls(ctx, self._send, self._saved, begin.turn, self._acting)
         )
         if begin.about.is_durable:
             turn_of(ctx).keys.code, turn_of(ctx).keys.branches = turn.host_calls.code, None
@@ -278,6 +279,8 @@ class Sandbox:
             if not self._loaded.done():
                 self._loaded.set_result(frame)
             return
+        if isinstance(frame, wire.Acted) and (end := self._acting.pop(frame.call, None)):
+            end()
         if isinstance(frame, wire.Drop | wire.Next | wire.Acted):
             for turn in self._turns.values():
                 _to_host_calls(turn.host_calls, frame)
@@ -326,6 +329,8 @@ class Sandbox:
     def _set_lost(self, lost: SandboxLost) -> None:
         self._lost = self._lost or lost
         self._writer.transport.abort()
+        while self._acting:
+            self._acting.popitem()[1]()
         if not self._loaded.done():
             self._loaded.set_exception(lost)
             self._loaded.exception()  # Retrieve the exception, or asyncio would log it as never retrieved.

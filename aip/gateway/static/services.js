@@ -9,6 +9,7 @@ const EVERY_MS = 3_000
 // Describes the open messages of a service or an agent. `null` means that the broker did not answer.
 const backlogText = backlog => backlog === null ? 'Backlog unknown' : joined([
   backlog?.ready && `${number(backlog.ready)} ready, oldest ${duration(backlog.oldest_s)}`,
+  backlog?.outages && `outage of ${Object.keys(backlog.outages).join(', ')}`,
   backlog?.running && `${number(backlog.running)} running`, backlog?.waiting && `${number(backlog.waiting)} waiting`])
 
 export function servicesPage(app) {

@@ -33,7 +33,7 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from ...errors import Denied, EffectFailed as EffectFailed, InvalidPayload, Refused
+from ...errors import AIPError, Denied, EffectFailed as EffectFailed, InvalidPayload, Refused
 from ...runtime.envelope import Envelope
 from ...runtime.token_bucket import TokenBucket
 
@@ -62,6 +62,13 @@ class ConnectorBusy(Refused):
     code = "refused.effect_busy"
     retryable = True
     default_hint = "ask for fewer effects at once, or raise rate_per_s or concurrency of the connector"
+
+
+class Unanswered(AIPError):
+    """A connector with `repeat_in_doubt` has met HTTP 503 or a time-out. The effect may have happened, and is repeated."""
+
+    code = "effect.unanswered"
+    retryable = True
 
 
 class ConnectorConfig(BaseModel):

@@ -32,7 +32,11 @@ The second case has a window of a few microseconds, or longer if the kernel susp
 wait for that window to close (`commit_barrier.py`). `aip kill` waits in this way, so nothing is committed after that command
 returns.
 
-An HTTP status is a result, except for a write: 429 fails it, and 408 or 5xx leaves it in doubt.
+An HTTP status is a result, except that 408 or 5xx leaves a write in doubt. These end in an outage (`runtime/outages.py`):
+
+    no connection, or HTTP 429                               `Outage`
+    HTTP 503 or a time-out, for a read                       `Outage`
+    the same for a write with `repeat_in_doubt`              `Unanswered`, while the record stays open and its doubt hidden
 
 **At most once.** `runtime/state/effect_table.py` decides whether a request acts, gets the recorded result, is refused or is in
 doubt. A connector whose receiver deduplicates (`repeat_in_doubt`) counts as idempotent there. The policy looks the record up
@@ -57,12 +61,14 @@ import msgspec
 
 from ...base.shield import shield
 from ...errors import (
+    SERVICE_CHARS_MAX,
     AIPError,
     DeadlineExceeded,
     Denied,
     EffectInDoubt,
     InvalidPayload,
     NotFound,
+    Outage,
     PlatformUnavailable,
     Refused,
     from_record,
@@ -74,10 +80,12 @@ from ...runtime.envelope import OWN, Envelope, work_ids
 from ...runtime.guard.checks import Recall, action_of
 from ...runtime.guard.credential import person_of
 from ...runtime.ports import ANY_REQUEST, EffectGrant, EffectRequest
+from ...runtime.running_effects import Try, is_running
 from ...runtime.state import effect_table
-from ...runtime.state.doubt import OTHER_REQUEST, report, work_in
+from ...runtime.state.doubt import OTHER_REQUEST, VERIFIED, report, work_in
 from ...runtime.state.effect_table import ENDINGS, Outcome, Record, State
 from ...runtime.state.shared_keys import BUSINESS, unmarked
+from ...runtime.unknown_outcome import UNKNOWN
 from .connector import (
     Connector,
     ConnectorBusy,
@@ -86,6 +94,7 @@ from .connector import (
     EffectFailed,
     Personal,
     Prepared,
+    Unanswered,
     one_line,
 )
 from .request_auth import Stamp, StampVerifier, request_digest
@@ -226,6 +235,24 @@ class _Effect:
     begun_by: str = ""  # The version of the agent that began the effect, if that was before an upgrade.
     time: asyncio.Timeout | None = None
     why_unknown: str = "it was cancelled"
+    is_unanswered: bool = False  # Whether its receiver has answered 503, or not in time.
+    asked_s: float | None = None  # The receiver's `Retry-After`.
+
+    def outage(self, why: str, hint: str = "") -> Outage:
+        return Outage(self.stamp.connector[:SERVICE_CHARS_MAX], why, retry_after_s=self.asked_s, hint=hint)
+
+    @property
+    def only_reads(self) -> bool:
+        """Whether the request changes nothing. One under a business key counts as a write, whatever its method."""
+        is_read = isinstance(self.connector, Keeping) and not self.connector.keeps(self.wish)
+        return is_read and BUSINESS not in self.stamp.key
+
+    @property
+    def retried_by(self) -> str:
+        """The work that repeats the effect after a crash, or looks it up, without a person; "" if there is none."""
+        labels = dict(self.stamp.labels)
+        repeats = self.keep_s or (self.connector and self.connector.config.repeat_in_doubt)
+        return work_in(labels) if repeats or VERIFIED in labels else ""
 
     @property
     def ledger_key(self) -> str:
@@ -323,8 +350,12 @@ class Gateway:
     async def perform(self, stamp: Stamp, request: bytes) -> Any:
         """Perform an effect and return its result as a plain value. The module docstring lists how each step can fail."""
         effect = _Effect(stamp, request, stamp.as_envelope())
+        (running := Try(effect.ledger_key)).begin()
         try:
-            return await self._counted(self._perform(effect))
+            try:
+                return await self._counted(self._perform(effect))
+            finally:
+                running.end()
         except EffectInDoubt:
             raise self._redacted(await self._report(effect)) from None
         except asyncio.CancelledError:
@@ -380,7 +411,10 @@ class Gateway:
                 self._note(effect, "effect.refused", code=error.code, why=error.message, **decided)
             raise
         except TimeoutError:
+            if effect.committed and effect.only_reads:
+                raise effect.outage(NO_ANSWER) from None
             if effect.committed:
+                effect.is_unanswered = True
                 raise self._doubt(effect, "its time ended") from None
             raise DeadlineExceeded(
                 f"the effect was not done: its time ran out at step {effect.step.value}"
@@ -503,14 +537,13 @@ class Gateway:
             or (outcome := effect_table.outcome_of_status(status)) is Outcome.RETURNED
         ):
             return answer
-        if not (
-            isinstance(connector, Keeping) and (connector.keeps(effect.wish) or BUSINESS in effect.stamp.key)
-        ):
+        if not isinstance(connector, Keeping) or (effect.only_reads and status not in (429, 503)):
             return answer
-        if outcome is Outcome.UNKNOWN:
+        effect.asked_s = self._not_taken(answer).details["retry_after_s"]
+        if outcome is Outcome.UNKNOWN and not effect.only_reads:
+            effect.is_unanswered = status == 503
             raise EffectInDoubt(f"the receiver answered {status}")
-        busy = self._not_taken(answer)
-        raise EffectFailed(busy.message, retry_after_s=busy.details["retry_after_s"])
+        raise effect.outage(f"the receiver answered {status}")
 
     def _not_taken(self, answer: Any) -> NotTaken:
         asked_s = retry_after_s(answer.get("headers", {}).get("retry-after"), self._clock())
@@ -719,7 +752,8 @@ class Gateway:
         """Record that a started effect ended with `error`, and return the exception to raise to the caller."""
         why = _reason(error)
         outcome = Outcome.REFUSED if isinstance(error, Refused) else Outcome.FAILED
-        if effect.committed and not isinstance(error, EffectFailed):
+        is_late_read = effect.only_reads and effect.time is not None and effect.time.expired()
+        if effect.committed and not (isinstance(error, EffectFailed) or is_late_read):
             outcome = Outcome.UNKNOWN
         elif isinstance(error, EffectFailed) and BUSINESS in effect.stamp.key and "status" in error.details:
             # Another platform knows a retry by its agent, but the next holder of a business key may be any agent.
@@ -736,6 +770,10 @@ class Gateway:
             # The effect did not happen, but that could not be stored. Its record still says "begun", so its outcome counts as
             # unknown, which is the safe assumption.
             self._note(effect, "effect.unrecorded", why=lost.message)
+        if isinstance(error, EffectFailed) and (
+            error.details.get("is_unreachable") or error.details.get("status") == 429
+        ):
+            return effect.outage(error.message, error.hint)
         if isinstance(error, AIPError) or not isinstance(error, Exception):
             return error
         return EffectFailed(f"{effect.description}: {why}", step=effect.step.value)
@@ -756,8 +794,12 @@ class Gateway:
         effect.why_unknown = why
         return EffectInDoubt(f"effect {effect.ledger_key!r} was begun and its outcome is not known: {why}")
 
-    async def _report(self, effect: _Effect) -> EffectInDoubt:
-        stamp = effect.stamp
+    async def _report(self, effect: _Effect) -> AIPError:
+        stamp, labels = effect.stamp, dict(effect.stamp.labels)
+        may_repeat = effect.connector is not None and effect.connector.config.repeat_in_doubt
+        waits = bool(effect.is_unanswered and may_repeat and work_in(labels))
+        # An earlier try may still be under way here, and then reports its own end.
+        has_ended = effect.committed or not is_running(effect.ledger_key)
         doubt = effect_table.new_doubt(
             f"{stamp.cell} {stamp.generation} {stamp.nonce} {stamp.at}",
             stamp.agent,
@@ -769,9 +811,15 @@ class Gateway:
             project=stamp.tenant,
             person=person_of(stamp.credential),
             says="" if effect.is_other else effect.description,
-            work=work_in(dict(stamp.labels)),
+            work=work_in(labels),
+            is_retried=waits or bool(VERIFIED in labels and work_in(labels)),
+            process="effects" * has_ended,
+            ended_at=self._clock() * has_ended,
         )
         error = await report(self._ledger, doubt, is_audited=effect.committed)
+        if waits:
+            outage = effect.outage(doubt.why)
+            return Unanswered(outage.message, **outage.details, **{UNKNOWN: True})
         error.details |= {OTHER_REQUEST: True} if effect.is_other else {}
         return error
 
@@ -793,9 +841,8 @@ class Gateway:
 
     def _detail(self, effect: _Effect) -> dict[str, Any]:
         stamp = effect.stamp
-        repeats = effect.keep_s or (effect.connector and effect.connector.config.repeat_in_doubt)
         return {
-            **({"retried_by": root} if repeats and (root := work_in(dict(stamp.labels))) else {}),
+            **({"retried_by": effect.retried_by} if effect.retried_by else {}),
             "effect": stamp.connector,
             "kind": effect.connector.kind if effect.connector else "",
             "key": effect.ledger_key,

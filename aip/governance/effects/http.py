@@ -374,7 +374,7 @@ class WebClient:
                 problem = error.strerror or str(error)
             else:
                 return connection
-        raise EffectFailed(f"{url.authority} cannot be reached: {problem}", hint=hint)
+        raise EffectFailed(f"{url.authority} cannot be reached: {problem}", hint=hint, is_unreachable=True)
 
     async def _addresses(self, url: Url) -> Sequence[str]:
         try:

@@ -211,7 +211,9 @@ class _Delivery:
         except smtplib.SMTPResponseException as error:
             raise EffectFailed(f"{where} said {error.smtp_code}: {_words(error.smtp_error)}") from None
         except (smtplib.SMTPException, OSError) as error:
-            raise EffectFailed(f"{where}: {error}") from None
+            raise EffectFailed(
+                f"{where}: {error}", is_unreachable=isinstance(error, ConnectionRefusedError)
+            ) from None
         finally:
             if self._closed:
                 # Another thread called `close` while this one connected, so close the new socket.

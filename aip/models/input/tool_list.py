@@ -25,12 +25,14 @@ from ...errors import (
     DeadlineExceeded,
     ExtraMissing,
     NotFound,
+    Outage,
     UnknownCapability,
     UsageError,
 )
 from ...runtime.durable.attempt_bounds import SERVER_LOST
 from ...runtime.durable.playback import NotReplayed
 from ...runtime.durable.recorder import ENDS_THE_ATTEMPT
+from ...runtime.outages import service_away
 from ...runtime.transcripts.transcript import REHEARSAL
 from .model_tools import Found, Reference, chosen
 
@@ -54,6 +56,8 @@ def is_server(agent: str | None) -> bool:
 
 def ends_the_ask(agent: str | None, error: AIPError) -> bool:
     """Return whether the error of a tool served by `agent` is raised to the caller, instead of being shown to the model."""
+    if isinstance(error, Outage) and service_away(error):
+        return True
     return isinstance(error, (*ENDS_THE_ATTEMPT, ExtraMissing)) and not (
         is_server(agent) and error.code == SERVER_LOST
     )

@@ -16,6 +16,9 @@ An error may request a wait (`retry_after_s` in its details), as a rate-limited 
 after that wait plus some jitter, so that the callers do not all return at once. If the requested wait exceeds
 `RETRY_AFTER_S_MAX`, the attempt is not retried, because a run that sleeps for days looks stuck. The error then shows the
 requested wait.
+
+An outage of a named service (`runtime/outages.py`) uses up no attempts, unless the task forbids a retry of its error. The task
+waits as a stalled message does, for up to `OUTAGE_S_MAX` from its start.
 """
 
 from __future__ import annotations
@@ -36,10 +39,17 @@ from ...errors import (
     Refused,
     UserError,
 )
-from ...runtime.backoff import asked_in, asked_pause_s
+from ...runtime.backoff import Backoff, asked_in, asked_pause_s
+from ...runtime.outages import service_away, stall_s
 from ..plan import Retry
+from .run_tasks import TaskRun
 
 RETRY_AFTER_S_MAX = 86_400.0  # The longest rate limit windows of endpoints last one day.
+OUTAGE_S_MAX = 7 * 86_400.0
+OUTAGE_PAUSE_S = (
+    1.0,
+    30.0,
+)  # The pause in an outage is the task's age within these bounds, unless `stall_s` is longer.
 
 _NEVER = (UserError, Refused, Cancelled, Deadlock, EffectInDoubt, Corrupt)
 
@@ -67,3 +77,18 @@ def again_at_s(
     if asked_s > RETRY_AFTER_S_MAX:
         return None
     return now_s + max(pause_s, asked_pause_s(asked_s, rng) if asked_s else 0.0)
+
+
+def after_outage_s(
+    task: TaskRun, error: ErrorRecord, now_s: float, crowd: int, rng: random.Random
+) -> float | None:
+    """Return when to try `task` again if it waits out `error`, and otherwise None. `crowd` counts the run's delayed work."""
+    retry, age_s = task.spec.retry, now_s - (task.started_at_s or now_s)
+    # The tasks of a child plan wait by themselves.
+    may_wait = (
+        retry.attempts > 1 and {family(error), "transient", "any"} & retry.on and task.spec.plan is None
+    )
+    if not (may_wait and service_away(error) and age_s < OUTAGE_S_MAX):
+        return None
+    pause_s = max(min(max(age_s, OUTAGE_PAUSE_S[0]), OUTAGE_PAUSE_S[1]), stall_s(age_s, crowd))
+    return now_s + Backoff(pause_s, max_s=pause_s).pause_after_s(1, asked_in(error.details), rng)

@@ -32,14 +32,15 @@ from mcp_types.version import MODERN_PROTOCOL_VERSIONS
 from pydantic import TypeAdapter, ValidationError
 
 from ...base.shield import shield
-from ...errors import AgentLost, AIPError, DeadlineExceeded, InvalidPayload
+from ...errors import AgentLost, AIPError, DeadlineExceeded, InvalidPayload, Outage
 from ...redaction import Redaction
-from ...runtime.unknown_outcome import UNKNOWN
+from ...runtime.outages import OUTAGE
+from ...runtime.unknown_outcome import UNKNOWN, was_never_sent
 from ...storage.settings import VERSION
 from .config import PERSONAL, ServerConfig, resolve_secrets
 from .open_call import OpenCall, Respond
 from .server_resources import CALL_TOOL, LISTED_MAX, Reading, readings
-from .transport import BUSY, OUTCOME_UNKNOWN, OVERSIZED, SESSION_UNKNOWN, ChildTransport, HttpTransport
+from .transport import AWAY, BUSY, OUTCOME_UNKNOWN, OVERSIZED, SESSION_UNKNOWN, ChildTransport, HttpTransport
 from .untrusted import (
     ALL,
     ERROR_CHARS_MAX,
@@ -367,7 +368,7 @@ class Connection:
                 if isinstance(error.data, AIPError):  # The server has refused the login, so no tool has run.
                     error.data.details[UNKNOWN] = False
                 elif error.code == BUSY:
-                    raise self._failed(tool, "the server is busy (HTTP 429)", "busy") from None
+                    raise Outage(self._config.name, f"it is too busy for {tool.name} (HTTP 429)") from None
                 raise
             if isinstance(answer, types.InputRequiredResult):
                 return await self._converse(tool, written, request.answer, answer, call)
@@ -475,8 +476,8 @@ class Connection:
             case c if c == OVERSIZED:
                 text = f"{self._config.name}.{tool.name}: {reason}"
                 return _after_call(InvalidPayload(text, hint="ask it for less"))
-            case c if c in (OUTCOME_UNKNOWN, types.PARSE_ERROR):
-                return _after_call(self._failed(tool, reason))
+            case c if c in (OUTCOME_UNKNOWN, AWAY, types.PARSE_ERROR):
+                return _after_call(self._failed(tool, reason, "away" if c == AWAY else "protocol"))
             case types.INVALID_REQUEST if self._config.url is not None:
                 self._transport.lose(reason)  # A server that was restarted no longer knows our session.
                 return self._lost()
@@ -522,7 +523,10 @@ class Connection:
                 return ToolServerUnusable(f"tool server {self._config.name}: {self._said(reason)}")
             case None:
                 return self._lost("was stopped while it started")
-        return self._lost(f"could not be started: {self._said(reason)}")
+        lost = self._lost(f"could not be started: {self._said(reason)}")
+        if self._config.url is not None and was_never_sent(reason):
+            lost.details[OUTAGE] = self._config.name
+        return lost
 
 
 def _transport(

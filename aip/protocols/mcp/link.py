@@ -134,6 +134,7 @@ class Link:
                 "and is given up",
                 hint="see why in the details of the earlier errors; it is tried again when the minute has passed",
                 server=self.config.name,
+                outage=self.config.url and self.config.name,
             )
         await asyncio.sleep(self._backoff.due_s(clock()) - clock())
 

@@ -51,8 +51,8 @@ from ...base.formats.spelling import identity
 from ...base.ids import type_of
 from ...errors import (
     AIPError,
+    DeadlineExceeded,
     Denied,
-    EffectFailed,
     Fenced,
     InputDeclined,
     InputNeeded,
@@ -66,6 +66,7 @@ from ...models.routing.vendor_gate import Lane
 from ...runtime.guard.conversations import conversation_owner, is_of_another, owner_name
 from ...runtime.guard.question import TEXT_CHARS_MAX
 from ...runtime.guard.sessions import sessions_of
+from ...runtime.outages import OUTAGE
 from ...runtime.terms import Terms
 from ...runtime.transcripts.typed_values import unpack
 from ...runtime.turns.actions import cell_turn
@@ -269,7 +270,12 @@ class ToolServer(Agent):
         self._check(tool, arguments)
         if self._is_effect(connection, tool):
             return await self._effect(link, connection, tool, arguments, ctx)
-        return await self._call_tool(link, connection, tool, arguments, ctx)
+        try:
+            return await self._call_tool(link, connection, tool, arguments, ctx)
+        except (ToolFailed, DeadlineExceeded) as error:
+            if isinstance(error, DeadlineExceeded) or error.details.get("type") == "away":
+                error.details[OUTAGE] = self.config.name  # The tool is safe to repeat.
+            raise
 
     def _check(self, tool: Tool, arguments: dict[str, Any]) -> None:
         if problems := tool.takes.problems(arguments):
@@ -355,8 +361,6 @@ class ToolServer(Agent):
                 unasked.details[UNKNOWN] = False
                 raise
             except ToolFailed as failed:
-                if failed.details.get("type") == "busy":
-                    raise EffectFailed(failed.message) from None
                 if not self.config.repeat_after_errors:
                     failed.details[IS_FINAL] = True
                 raise

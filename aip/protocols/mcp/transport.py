@@ -74,6 +74,7 @@ SESSION_UNKNOWN = -32_098  # The server does not know our session, and did not p
 LOGIN_REFUSED = -32_097
 BUSY = -32_095  # The server has answered a tool call with HTTP 429, and so has not run the tool.
 OUTCOME_UNKNOWN = -32_096  # The HTTP status of a tool call leaves open whether the tool has run.
+AWAY = -32_094  # That status is 503.
 
 INHERITED = ("PATH", "HOME", "LANG")  # The variables that any program needs; others must be named in `env`.
 # Matches errors about an unknown session, such as "Bad Request: No valid session ID provided" (the TypeScript SDK's examples)
@@ -416,7 +417,7 @@ class HttpTransport(Transport):
     async def _look_at_status(self, response: httpx2.Response) -> None:
         """Keep a status that says whether a tool may have run, since the SDK's error does not tell it."""
         request, status = response.request, response.status_code
-        code = BUSY if status == 429 else OUTCOME_UNKNOWN if status in HTTP_UNKNOWN else 0
+        code = {429: BUSY, 503: AWAY}.get(status, OUTCOME_UNKNOWN if status in HTTP_UNKNOWN else 0)
         if (
             code
             and request.method == "POST"

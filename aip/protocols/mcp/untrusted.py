@@ -107,7 +107,8 @@ class ToolServerUnusable(UserError):
 class ToolFailed(AgentFailed):
     """An MCP tool reported an error, violated the protocol, or returned a result that violates its output schema.
 
-    The detail `type` says which: "tool", "protocol" or "return". The details `tool` and `server` hold their names.
+    The detail `type` says which: "tool", "protocol", "return", or "away" for HTTP 503.
+    The details `tool` and `server` hold their names.
     """
 
     code = "tool.failed"

@@ -5,6 +5,9 @@
 3. The run or broker pauses the work whose `EffectInDoubt` has that id, and resends the work once the id is no longer listed.
 4. A person records the outcome. The work then gets the recorded result or, if the effect did not happen, performs it.
 
+The verdict "not happened" is refused while the try is running (`running_effects.py`). Only the try's own process can say that
+it has ended, or else the end of that process. A `verify=` function may give a verdict in place of a person (`turns/verify.py`).
+
 An idempotent effect asks nobody while its work may repeat it. The shard hides its doubt until then
 (`actors/shard/retried_effects.py`).
 
@@ -17,7 +20,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import msgspec
 
@@ -35,6 +38,7 @@ CLOSED_MAX = 10_000  # The number of closed doubts that the shard keeps, to warn
 WHY_CHARS_MAX = 500
 SAYS_CHARS_MAX = 2_000
 OTHER_REQUEST = "other_request"  # This error detail says that the try in doubt had other arguments.
+VERIFIED = "aip:verified"  # This label tells the effect gateway that the request has a `verify=` function.
 SCHEMA_BYTES_MAX = 4_096  # A larger schema is reduced to the result's type and its required fields.
 
 
@@ -80,6 +84,14 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
     )
     is_private: bool = False  # Whether a person's conversation has led to it.
     is_retried: bool = False  # Whether `work` may still repeat the effect by itself, so that nobody is asked.
+    # The process that has made the try, as `NAME#NUMBER`, and since when the try is known to have ended. In a report, these say
+    # whether the reporting process runs such a try.
+    process: str = ""
+    ended_at: float = 0.0
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self.process) and not self.ended_at
 
     def merged(self, later: Doubt) -> Doubt:
         """Return the doubt with what a later report adds. One report that asks a person is enough to ask."""
@@ -88,7 +100,20 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
         fields["gives"] = later.gives or self.gives
         fields["work"] = later.work if later.work.startswith(self.work) else self.work
         fields["is_retried"] = self.is_retried and later.is_retried
-        return Doubt(**fields)
+        if self.is_running:  # A process speaks only for itself.
+            is_newer = later.process == self.process
+        else:
+            is_newer = later.is_running or not self.process
+        of_try = later if is_newer else self
+        return Doubt(**fields | {"process": of_try.process, "ended_at": of_try.ended_at})
+
+    def followed(self, ended_at: float, asks_because: str) -> Doubt:
+        """Return the doubt after `Doubts.follow_doubt`. `ended_at` is 0 unless its try is now known to have ended."""
+        doubt = msgspec.structs.replace(self, ended_at=ended_at) if self.is_running else self
+        if not asks_because or self.why.endswith(asks_because := cut(asks_because, WHY_CHARS_MAX // 2)):
+            return doubt
+        why = f"{cut(self.why, WHY_CHARS_MAX // 2)}; {asks_because}"
+        return msgspec.structs.replace(doubt, is_retried=False, why=why)
 
     def blanked(self) -> Doubt:
         """Return the doubt without its possibly personal data."""
@@ -107,7 +132,12 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
             self, agent="", why="", approvers=(), gives=None, resolvers=(), asked=None, given="", work=""
         )
         return msgspec.structs.replace(
-            bare, is_closed=True, says=self.digest(), person=person_digest(self.person)
+            bare,
+            is_closed=True,
+            says=self.digest(),
+            person=person_digest(self.person),
+            process="",
+            ended_at=0.0,
         )
 
     def audited(self) -> dict[str, Any]:
@@ -116,9 +146,26 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
         return {**detail, "tenant": self.project} if self.project else detail
 
 
+class Verdict(NamedTuple):
+    """The verdict of the `verify=` function `by`: an encoded result, or None if nothing has happened within `after_s`."""
+
+    by: str
+    result: bytes | None
+    after_s: float = 0.0
+
+
 class Doubts(Protocol):
     async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
         """List an effect as in doubt, unless its outcome is recorded. Return its existing or new id; "" if the list is full."""
+
+    async def follow_doubt(self, id: str, has_ended: bool = False, asks_because: str = "") -> Doubt | None:
+        """Return a doubt, if it is listed, after a check whether its try has ended. It has no `process` if that cannot be known.
+
+        `has_ended` says that the calling process runs no such try. With `asks_because`, a hidden doubt is shown to people.
+        """
+
+    async def settle(self, id: str, verdict: Verdict) -> None:
+        """Resolve a doubt as a person would. Raises `NotFound` and `UsageError`."""
 
 
 def person_digest(person: str) -> str:
@@ -171,6 +218,13 @@ async def report(ledger: object, doubt: Doubt, *, is_audited: bool = False) -> E
     if id:
         error.hint, error.details["doubt"] = f"check the outside system, then: {how_to_resolve(id)}", id
     return error
+
+
+def still_running(doubt: Doubt) -> UsageError:
+    return UsageError(
+        f"{doubt.id} cannot be resolved as not happened: its try is still running in {doubt.process}, and may yet act",
+        hint="wait for its end, whose result resolves the doubt by itself; or end that process, and then look again",
+    )
 
 
 def not_in_doubt(id: str) -> NotFound:

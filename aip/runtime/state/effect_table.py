@@ -23,6 +23,7 @@ it a retry, a replica or another person, is answered from the record with one of
       a person: not happened └───────────────────────► SUSPECT
 
 A crash or the outcome UNKNOWN leaves the record OPEN. A SUSPECT record is final, and the next try gets a key of its own.
+An effect's `verify=` function may give the person's verdict (`turns/verify.py`). No verdict frees a try that is still running.
 `repeat_table.py` chooses the keys, and judges an act that comes again under a new one.
 
 A *road* is a way to act: a function, a capability with `effect=True`, an MCP tool, a connector, or a framework's tool. A road
@@ -55,7 +56,7 @@ from ..guard.credential import is_outsider, owner_digest, person_of
 from ..ports import EffectGrant, EffectRequest
 from ..transcripts.transcript import StepsDiverged
 from . import effect_record
-from .doubt import Doubt, check_result
+from .doubt import Doubt, Verdict, check_result, still_running
 from .effect_record import Record as Record, State as State, new_doubt as new_doubt, opened as opened
 from .shared_keys import BUSINESS
 
@@ -305,14 +306,23 @@ def moved(begun: bytes | None, address: str) -> bytes | None:
 
 
 def resolved(doubt: Doubt, begun: bytes | None, happened: bool, result: Any) -> bytes | None:
-    """Return the stored record of a person's verdict on the act `begun`. Raises `UsageError` and `InvalidPayload`."""
+    """Return the stored record of a verdict on the act `begun`. Raises `UsageError` and `InvalidPayload`.
+
+    `result` is what a person has entered, or else a `Verdict`, which its cell has checked.
+    """
+    is_verified = isinstance(result, Verdict)
     if not happened:
-        if result is not None:
+        if result is not None and not is_verified:
             raise UsageError("an effect that did not happen has no result", hint="leave out the result")
+        if doubt.is_running:
+            raise still_running(doubt)
         return None
-    check_result(doubt, result)
+    if not is_verified:
+        check_result(doubt, result)
     first = opened(begun).request
     request = doubt.asked or (
         first if doubt.request in (b"", first.arguments) else EffectRequest(doubt.request)
     )
-    return effect_record.encode(Record(State.ENTERED, request, codec.encode(result)))
+    return effect_record.encode(
+        Record(State.ENTERED, request, result.result if is_verified else codec.encode(result))
+    )

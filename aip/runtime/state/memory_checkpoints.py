@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
+
 from ..ports import (
     ANY_REQUEST,
     Act,
@@ -13,15 +16,17 @@ from ..ports import (
     EffectRequest,
     Logged,
 )
+from ..running_effects import is_running
 from .checkpoint import CheckpointTable
-from .checkpoint_records import Record
-from .doubt import Doubt
+from .checkpoint_records import DoubtRecord, Record
+from .doubt import Doubt, Verdict
 
 
 class MemoryCheckpoints:
     """An in-memory checkpoint shard without a journal, for tests and the simulator."""
 
-    def __init__(self, test_id: str = "") -> None:
+    def __init__(self, test_id: str = "", clock: Callable[[], float] = time.time) -> None:
+        self._clock = clock
         self.table = CheckpointTable()
         # The application's database outlasts this ledger, so each test needs receipts of its own (`agent/transactions.py`).
         self.test_id = test_id
@@ -94,3 +99,16 @@ class MemoryCheckpoints:
         id, record = self.table.decide_doubt(doubt)
         self._apply(record)
         return id
+
+    async def follow_doubt(self, id: str, has_ended: bool = False, asks_because: str = "") -> Doubt | None:
+        return self.followed(id, asks_because)
+
+    def followed(self, id: str, asks_because: str = "") -> Doubt | None:
+        """Implement `follow_doubt`. All tries are made by this process."""
+        if (doubt := self.table.doubts.get(id)) is not None:
+            ended_at = 0.0 if is_running(doubt.key) else self._clock()
+            self._apply(DoubtRecord(doubt := doubt.followed(ended_at, asks_because)))
+        return doubt
+
+    async def settle(self, id: str, verdict: Verdict) -> None:
+        self._apply(self.table.decide_resolve(id, verdict.result is not None, verdict))

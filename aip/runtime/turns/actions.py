@@ -15,6 +15,7 @@ from typing import Any, cast
 import msgspec
 
 from ...agent import Context, Principal, turn_of
+from ...agent.verify import LOOK_UP
 from ...base.ids import (
     ACROSS_RUNS,
     base_type,
@@ -52,11 +53,13 @@ from ..guard.credential import MAY, condition, end_after, owner_digest, writers_
 from ..new_message import CHAT, NewMessage, Timer
 from ..outages import note_callee
 from ..ports import Act, Logged
+from ..state.doubt import VERIFIED
 from ..state.owners import declared_owner
 from ..state.repeat_table import Fact, id_of, is_shared
 from ..state.version_routing import MOVES_MAX
 from ..terms import Approval, Function
 from ..transcripts.transcript import StepsDiverged
+from ..unknown_outcome import UNKNOWN
 from ..waits import WAITS
 from . import own_effect, updates
 from .acts import acting, acts_of, plain_acts_of
@@ -82,6 +85,7 @@ from .repeats import carried, check_method_call, has_clients_key, held, keyed_ef
 from .rules import capability_of, judge_tell, label_untrusted
 from .tool_calls import beyond_own_call, count_call, counted, is_counted_by_callee, is_limited
 from .turn import CURRENT, CellTurn, PartTurn, is_placed
+from .verify import verified
 
 PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
 SENT = "aip.send"
@@ -619,7 +623,12 @@ class Actions:
         async with keyed_effect(
             turn, connector, key, lambda: digest_of(request), only_reads(request)
         ) as own_key:
-            answer = await self._ask_effect(connector, request, own_key or turn.idempotency_key, timeout_s)
+            ask = functools.partial(
+                self._ask_effect, connector, request, own_key or turn.idempotency_key, timeout_s
+            )
+            answer = await verified(
+                turn, LOOK_UP.get(), lambda found: codec.encode(found, turn.cell.limits), ask
+            )
         if not only_reads(request):
             await note_effect(turn, connector, key)
         return answer
@@ -641,7 +650,7 @@ class Actions:
             await note(connector)
         try:
             return await turn.cell.services.effects.perform(
-                turn.envelope,
+                with_label(turn.envelope, VERIFIED, "1") if LOOK_UP.get() else turn.envelope,
                 turn.agent,
                 activation.incarnation,
                 connector,
@@ -654,7 +663,7 @@ class Actions:
             turn.cell.fence_out(activation, error)
             raise
         except AIPError as error:
-            if not (is_read or isinstance(error, EffectInDoubt)):
+            if not (is_read or isinstance(error, EffectInDoubt) or error.details.get(UNKNOWN)):
                 with suppress(AIPError):
                     await note("")
             if isinstance(error, EffectFailed):
@@ -678,8 +687,18 @@ class Actions:
         marks: tuple[bytes, ...] = (),
     ) -> Any:
         async with keyed_effect(self.turn, name, key, lambda: arguments) as own_key:
-            effect = own_effect.of_function(self.turn, name, own_key, arguments, idempotent, bound, marks)
-            result = await effect.perform(action, timeout_s, bound)
+            result = await own_effect.of_function(
+                self.turn,
+                name,
+                own_key,
+                arguments,
+                idempotent,
+                bound,
+                marks,
+                action,
+                timeout_s,
+                LOOK_UP.get(),
+            )
         await note_effect(self.turn, name, key)
         return result
 

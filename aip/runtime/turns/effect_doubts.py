@@ -2,28 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
+import itertools
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
+from ...base.shield import shield
 from ...base.signatures import return_type_of
 from ...errors import AIPError, EffectInDoubt, Undelivered
 from ...redaction import REDACTED, redacted, url_passwords
 from .. import codec
 from ..agent_error import sendable
+from ..backoff import Backoff
 from ..envelope import Kind
 from ..guard.approval import Grants, digest
 from ..guard.conversations import conversation_owner
 from ..guard.credential import person_of
 from ..ports import ANY_REQUEST, EffectRequest
+from ..running_effects import is_running
 from ..state import effect_table
-from ..state.doubt import OTHER_REQUEST, SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, Doubt, cut, report, work_in
+from ..state.doubt import OTHER_REQUEST, SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, Doubt, Doubts, cut, report, work_in
 from ..state.effect_table import Outcome, Record, State, Step
 from ..transcripts.transcript import StepsDiverged
 from .effect_ledger import asked_by, request_of_work, sharing
@@ -31,6 +36,7 @@ from .review import Review
 from .rules import capability_of
 from .turn import CellTurn, EffectReview
 
+PAUSES = Backoff(initial_s=0.01, max_s=0.5)  # The pauses between two looks at another try.
 SCHEMAS_MAX = 1_024  # How many return types a process remembers the schemas of.
 # The names of arguments that are hidden even if the secret filter does not know their values.
 _CREDENTIAL = re.compile(
@@ -202,6 +208,29 @@ def _schema_of(declared: Any, capability: str = "") -> dict[str, Any] | None:
     return schema or None
 
 
+async def report_try(turn: CellTurn, doubt: Doubt) -> EffectInDoubt:
+    """List an effect as in doubt, and say whether this process is running a try of it. If so, report that try's end later."""
+    cell, runs = turn.cell, is_running(doubt.key)
+    doubt = msgspec.structs.replace(doubt, process=cell.name, ended_at=0.0 if runs else cell.clock())
+
+    async def report_end(id: str) -> None:
+        for looks in itertools.count(1):
+            await asyncio.sleep(PAUSES.plain_s(looks))
+            with suppress(AIPError):  # The shard may be away.
+                if not is_running(doubt.key):
+                    await cast(Doubts, cell.checkpoints).follow_doubt(id, True)
+                    return
+
+    async def reported() -> EffectInDoubt:
+        error = await report(cell.checkpoints, doubt)
+        if "doubt" in error.details and not cell.tasks.ended and hasattr(cell.checkpoints, "follow_doubt"):
+            cell.tasks.start(report_end(error.details["doubt"]))
+        return error
+
+    # A cancellation must not come between the two reports, or the try would count as running for good.
+    return await (shield(cell.tasks.start(reported())) if runs else report(cell.checkpoints, doubt))
+
+
 async def describe_doubt(turn: CellTurn, connector: str, request: Any, error: EffectInDoubt) -> None:
     """Add its request, its capability and its approvers to a connector's effect in doubt, which the effect gateway lists."""
     if "doubt" in error.details:
@@ -211,7 +240,8 @@ async def describe_doubt(turn: CellTurn, connector: str, request: Any, error: Ef
             doubt = doubt_of(
                 turn, connector, error.details["key"], error.message, mark, None, request, is_other
             )
-            of_connector = msgspec.structs.replace(doubt, approvers=(), says="")
+            of_connector = msgspec.structs.replace(doubt, approvers=(), says="", is_retried=True)
+            # `is_retried` leaves it to the gateway's report whether a person is asked.
             await report(turn.cell.checkpoints, of_connector, is_audited=True)
 
 
@@ -255,7 +285,7 @@ async def consult(turn: CellTurn, doubt: Doubt, was_asked: bool) -> Record | Non
         record = effect_table.suspected(doubt.why)
     match effect_table.decide(record, request, was_asked=was_asked).step:
         case Step.DOUBT:
-            raise await report(ledger, doubt)
+            raise await report_try(turn, doubt)
         case Step.REFUSE:
             raise refusal_by(record, request, doubt.effect)
         case Step.REPLAY:

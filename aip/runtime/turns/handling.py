@@ -17,6 +17,7 @@ from ...agent.file_values import load_files
 from ...agent.files import answer_with_files
 from ...agent.method_calls import admitted
 from ...agent.reservation import whole_amounts
+from ...agent.verify import bound_look_up
 from ...errors import ApprovalNeeded, Cancelled, DeadlineExceeded
 from ...redaction import redacted
 from .. import codec
@@ -409,9 +410,13 @@ async def _run_method(turn: CellTurn, spec: Capability, method: Any, arguments: 
     if spec.terms.effect:
         act = functools.partial(method, **arguments)
         keep = functools.partial(answer_with_files, Actions(turn), is_effect=True)
-        return await of_capability(
-            turn, act if spec.kind == "async" else lambda: turn.in_thread(act, is_effect=True), spec, keep
-        )
+        in_thread = functools.partial(turn.in_thread, act, is_effect=True)
+        verify = getattr(turn.instance, spec.verify) if isinstance(spec.verify, str) else spec.verify
+        look_up = None
+        if verify is not None:
+            given = {name: value for name, value in arguments.items() if name != spec.context_parameter}
+            look_up = bound_look_up(verify, **{**spec._defaults, **given})
+        return await of_capability(turn, act if spec.kind == "async" else in_thread, spec, keep, look_up)
     if spec.kind == "async":
         result = await method(**arguments)
     else:

@@ -10,6 +10,8 @@
 
 For an idempotent effect, and for a tool with `repeat_after_errors`, RAISED is REPEATABLE instead, unless the idempotent effect
 has a business key. Their exception also counts as FAILED if no request was sent, or if it signals a wait.
+
+A thread that was cut off goes on (`running_effects.py`). If it returns, its result is recorded late, and so ends the doubt.
 """
 
 from __future__ import annotations
@@ -40,15 +42,15 @@ from ...errors import (
 )
 from .. import codec
 from ..agent_error import agent_error, mark_acted
-from ..backoff import Backoff
 from ..envelope import OWN, Envelope, Kind, work_ids
 from ..executor import ADMIT_EFFECT, NOT_BEGUN
 from ..guard.approval import Grants, digest_of, used
 from ..guard.checks import RULED
-from ..marks import UNMARKED, Summary
+from ..marks import UNMARKED, Summary, differ
 from ..ports import EffectRequest
+from ..running_effects import Try
 from ..state import effect_table
-from ..state.doubt import Doubt, report, work_in
+from ..state.doubt import OTHER_REQUEST, Doubt, report, work_in
 from ..state.effect_table import ENDINGS, Decision, Outcome, Record, State, Step
 from ..state.repeat_table import id_of
 from ..state.shared_keys import BUSINESS
@@ -56,11 +58,12 @@ from ..transcripts import typed_values
 from ..unknown_outcome import UNKNOWN, leaves_unknown, was_never_sent
 from ..waits import WAITS
 from .claimed_acts import counting
-from .effect_doubts import approvers_of, doubt_of, refusal_by, result_schema
+from .effect_doubts import PAUSES, approvers_of, doubt_of, refusal_by, report_try, result_schema
 from .effect_ledger import asked_by, check_rivals, count, find, request_of_call, sharing
 from .repeats import keyed_effect
 from .rules import capability_of, judge_effect
 from .turn import CURRENT, CellTurn, NoteRaised, person_detail
+from .verify import LookUp, verified
 
 if TYPE_CHECKING:
     from ...agent import Capability
@@ -78,7 +81,6 @@ NOT_STARTED = "it was stopped before its action"
 _log = logging.getLogger("aip.agent")  # This is the logger of `ctx.log`.
 # How long an effect waits for the outcome of an equal one at another replica. It is then held in doubt until that has one.
 ELSEWHERE_S_MAX = 30.0
-_PAUSES = Backoff(initial_s=0.01, max_s=0.5)
 
 
 class OwnEffect:
@@ -115,6 +117,10 @@ class OwnEffect:
         self._allowed_by = ""  # The revision of the policy that has allowed the effect.
         self._asks = not idempotent  # Whether an unknown outcome makes the work wait for a person.
         self._caller = asyncio.current_task()
+        self._try = Try("" if idempotent else self._key)
+        self.is_verified = False  # Whether a `verify=` function is asked before a person.
+        # This turns what the action's thread returns into the effect's result, or raises.
+        self.late_result: Callable[[Any], Any] = lambda returned: returned
 
     async def perform(
         self, action: Callable[[], Any], timeout_s: float | None, function: Callable[[], Any] | None = None
@@ -145,15 +151,22 @@ class OwnEffect:
         turn.keys.effects_begun += 1
         is_of_database = self._request.has_receipt and not self._answer
         was_open = is_of_database and (await self._find(begins=False))[0].state is State.OPEN
-        record = self._answer or await self._begin()
-        decision = effect_table.decide(record, self._request, self._idempotent)
-        if decision.step is Step.DOUBT:
-            raise await self._hold(record)
-        if decision.step is not Step.ACT:
-            return await self._recorded(record, decision)
-        await self._announce()
-        with _receipt(turn, self._name, self._key, record, was_open) if is_of_database else nullcontext():
-            return await self._act(action, timeout_s)
+        self._try.begin()
+        try:
+            record = self._answer or await self._begin()
+            decision = effect_table.decide(record, self._request, self._idempotent)
+            if decision.step is Step.DOUBT:
+                raise await self._hold(record)
+            if decision.step is not Step.ACT:
+                return await self._recorded(record, decision)
+            await self._announce()
+            with _receipt(turn, self._name, self._key, record, was_open) if is_of_database else nullcontext():
+                return await self._act(action, timeout_s)
+        finally:
+            if self._has_left_thread and not turn.cell.tasks.ended:
+                turn.cell.tasks.start(self._record_late()).add_done_callback(lambda _: self._try.end())
+            else:
+                self._try.end()
 
     # Before the action ----------------------------------------------------------------------------------------------
 
@@ -246,7 +259,7 @@ class OwnEffect:
             )
             if not grant.is_elsewhere or turn.cell.clock() >= until_s:
                 break
-            await asyncio.sleep(_PAUSES.plain_s(tries))
+            await asyncio.sleep(PAUSES.plain_s(tries))
         return effect_table.read(grant)
 
     async def _recorded(self, record: Record, decision: Decision) -> Any:
@@ -301,7 +314,10 @@ class OwnEffect:
         """Run the action, and record its outcome."""
         turn, handled = self._turn, sys.exception()
         try:
-            with counting(turn, self._own_key) if BUSINESS in self._own_key else nullcontext():
+            with (
+                self._try.acting(),
+                counting(turn, self._own_key) if BUSINESS in self._own_key else nullcontext(),
+            ):
                 result = await self._in_time(action, timeout_s)
         except GeneratorExit:
             raise
@@ -354,6 +370,7 @@ class OwnEffect:
                         return await result if inspect.isawaitable(result) else result
         # The action may have turned its cancellation into another error.
         except (Exception, asyncio.CancelledError) as error:
+            self._try.is_cut_off = time.expired() or isinstance(error, asyncio.CancelledError)
             if not time.expired():
                 raise
             if vars(error.__cause__ or error).pop(NOT_BEGUN, False):
@@ -385,6 +402,24 @@ class OwnEffect:
 
     # After the action -----------------------------------------------------------------------------------------------
 
+    @property
+    def _has_left_thread(self) -> bool:
+        """Whether the action was cut off in a thread whose result counts. A transaction's result is in its receipt."""
+        return self._try.is_cut_off and self._try.has_thread and not self._request.has_receipt
+
+    async def _record_late(self) -> None:
+        """Wait for the thread that was cut off, and record its result if it has one. The doubt stays otherwise."""
+        for looks in itertools.count(1):
+            if not self._try.has_jobs:
+                break
+            await asyncio.sleep(PAUSES.plain_s(looks))
+        for returned in self._try.returned or ():
+            try:
+                data = codec.encode(self.late_result(returned), self._turn.cell.limits, self._request.is_call)
+                await self._end(Outcome.RETURNED, data, late="its thread has returned after it was cut off")
+            except Exception as error:  # noqa: BLE001 - a validator of the author's may raise anything
+                _log.warning("the late result of effect %r is not recorded: %s", self._name, _reason(error))
+
     async def complete(self, result: Any = None, error: AIPError | None = None) -> None:
         """Record the result or the error of the outside work that the action has started (`Terms.starts_work`)."""
         turn, why = self._turn, _reason(error) if error else ""
@@ -405,10 +440,10 @@ class OwnEffect:
         """Record an outcome in the ledger and in the audit log. Return the error for the work if the effect stays open."""
         turn, ending, why = self._turn, ENDINGS[outcome], detail.get("error", "")
         if ending.state is State.OPEN:
+            if not self._has_left_thread:
+                self._try.end()
             # The next try of a transaction reads its receipt, so no person is asked.
-            return (
-                None if self._request.has_receipt else await report(turn.cell.checkpoints, self._doubt(why))
-            )
+            return None if self._request.has_receipt else await report_try(turn, self._doubt(why))
         try:
             if ending.may_have_acted and self._note_raised is not None:
                 await self._note_raised()
@@ -442,11 +477,16 @@ class OwnEffect:
         asked = record.request if record.request.arguments else self._request
         is_other = asked.is_call == self._request.is_call and asked.arguments != self._request.arguments
         self._asks = True
-        return await report(self._turn.cell.checkpoints, self._doubt(why, asked=asked, is_other=is_other))
+        self._try.end()
+        error = await report_try(self._turn, self._doubt(why, asked=asked, is_other=is_other))
+        if is_other or asked.is_call != self._request.is_call or differ(asked.marks, self._request.marks):
+            error.details[OTHER_REQUEST] = True
+        return error
 
     def _retried_by(self) -> str:
-        """Return the work whose next attempt would repeat the effect without a person, if there is such work."""
-        return "" if self._asks or self._request.has_receipt else work_in(self._turn.labels)
+        """Return the work whose next attempt would repeat the effect or look it up without a person, if there is such work."""
+        asks = self._asks and not self.is_verified
+        return "" if asks or self._request.has_receipt else work_in(self._turn.labels)
 
     def _action(self) -> Any:
         """Return the effect as `doubt_of` takes it. The function of an agent in a sandbox is out of reach."""
@@ -494,7 +534,7 @@ def _raise(refusal: AIPError | None) -> None:
 # Requests ---------------------------------------------------------------------------------------------------------------
 
 
-def of_function(
+async def of_function(
     turn: CellTurn,
     name: str,
     key: str | None,
@@ -502,15 +542,27 @@ def of_function(
     idempotent: bool,
     function: Any,
     marks: Summary,
-) -> OwnEffect:
-    """Return the request of a `ctx.effect`. `arguments` is the digest of its function's arguments."""
+    action: Callable[[], Any],
+    timeout_s: float | None,
+    look_up: LookUp | None,
+) -> Any:
+    """Perform a `ctx.effect`. `arguments` is the digest of its function's arguments, and `action` may wrap that function."""
     request = EffectRequest(
         arguments,
         work=id_of(turn.idempotency_key) if turn.recorder is None else "",
         has_receipt=is_transaction(function),
         marks=() if UNMARKED in turn.labels else marks,
     )
-    return OwnEffect(turn, name, key, asked_by(turn, request, key), idempotent)
+
+    def perform() -> Awaitable[Any]:
+        effect = OwnEffect(turn, name, key, asked_by(turn, request, key), idempotent)
+        effect.is_verified = look_up is not None
+        return effect.perform(action, timeout_s, function)
+
+    def encode(result: Any) -> bytes:
+        return codec.encode(result if turn.recorder is None else typed_values.pack(result), turn.cell.limits)
+
+    return await verified(turn, look_up, encode, perform)
 
 
 def of_call(turn: CellTurn, name: str, key: str = "") -> OwnEffect:
@@ -525,6 +577,7 @@ async def of_capability(
     act: Callable[[], Awaitable[Any]],
     spec: Capability | None,
     keep_files: Callable[[Any], Awaitable[Any]] | None = None,
+    look_up: LookUp | None = None,
 ) -> bytes:
     """Run a whole capability as one effect (E2″)."""
     name = turn.envelope.capability
@@ -539,13 +592,25 @@ async def of_capability(
                 f"{name} has already run, but its answer cannot be used: {_reason(broken)}"
             ) from broken
 
-    timeout_s = None if spec is None else spec.timeout_s
+    def without_turn(result: Any) -> Any:
+        """Return the effect's result for a value that comes after the action's end, when no file can be kept for it."""
+        if spec is not None and spec.gives_files(result := spec.promised(result)):
+            raise UsageError("it has files")
+        return result
+
+    def perform() -> Awaitable[Any]:
+        effect = of_call(turn, name)
+        effect.is_verified, effect.late_result = look_up is not None, without_turn
+        return effect.run(
+            action, spec.timeout_s if spec else None, turn.review.note_raised if turn.review else None
+        )
+
+    def encode(result: Any) -> bytes:
+        return codec.encode(without_turn(result), turn.cell.limits, True)
 
     # Take the lock before the effect is recorded as begun, or a crash while waiting for the lock would leave it in doubt.
     async with turn.alone(), keyed_effect(turn, name, ""):
-        done = await of_call(turn, name).run(
-            action, timeout_s, turn.review.note_raised if turn.review else None
-        )
+        done = await verified(turn, look_up, encode, perform)
     return turn.reply(done)
 
 

@@ -26,6 +26,7 @@ from .. import codec
 from ..agent_error import agent_error
 from ..durable.step_request import Repeat, StepRequest
 from ..envelope import OWN
+from ..running_effects import Try
 from ..state import repeat_table
 from ..state.effect_table import ENDINGS, Outcome
 from ..state.repeat_table import REPEATABLE_TOOLS, Fact, Mark, Verdict, unlisted
@@ -110,7 +111,8 @@ async def _audited(turn: CellTurn, tool: str, key: str, run: Callable[[], Awaita
         await end(Outcome.REFUSED, code=refusal.code)
         raise refusal
     try:
-        result = await run()
+        with Try(f"{tool}:{key}").acting():
+            result = await run()
     except Exception as error:
         if not isinstance(error, EffectInDoubt):  # The entry of a doubt is written when it is listed.
             await end(
