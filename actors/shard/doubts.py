@@ -214,7 +214,10 @@ class ShardDoubts:
             and (
                 before.process == ended_in
                 # On the embedded host, the threads of a cell that has ended are still in this process.
-                or (before.process not in await self._living() and not is_running(before.key))
+                or (
+                    before.process not in await self._living()
+                    and not is_running(before.key, only_actions=True)
+                )
             )
         )
         if (doubt := self._table.doubts.get(id)) is None:

@@ -26,6 +26,7 @@ class Try:
     """One try of the effect with the ledger's key `key`. An effect that may be repeated has none, and is never listed."""
 
     key: str
+    has_action: bool = False  # Whether its action has begun.
     is_cut_off: bool = False
     has_thread: bool = False  # Whether its whole function has begun to run in a thread.
     returned: tuple[object] | None = None  # The result of that function.
@@ -47,6 +48,7 @@ class Try:
     @contextmanager
     def acting(self) -> Iterator[None]:
         """Enclose the try's action, whose threads then belong to it."""
+        self.has_action = True
         _TRIES.set((*(outer := _TRIES.get()), self))
         try:
             yield
@@ -62,10 +64,11 @@ def _of_any_try(key: str) -> str:
     return own_key(key).partition("~try")[0]
 
 
-def is_running(key: str) -> bool:
+def is_running(key: str, *, only_actions: bool = False) -> bool:
     """Return whether a try under `key` is running. The agents are not compared, which can only make a caller wait longer."""
     key = _of_any_try(key)
-    return any(one.key == key for tries in _RUNNING.copy().values() for one in tries)
+    tries = (other for tries in _RUNNING.copy().values() for other in tries)
+    return any(other.key == key and (other.has_action or not only_actions) for other in tries)
 
 
 def is_within_effect() -> bool:

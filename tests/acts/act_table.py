@@ -44,6 +44,9 @@ NO_STATUS = DoesNotApply(
 )
 NO_SALE = DoesNotApply("The bank's books say whether the purchase was charged, so no person is asked.")
 LISTS = DoesNotApply("A tool that the plan names under `once_per` is thereby listed as an effect.")
+NO_VERIFY = DoesNotApply(
+    "Only `ctx.effect` and a capability with `effect=True` take `verify`. A plan that has it is invalid."
+)
 
 OUTCOMES = {
     "acts once": "The work ends, and the ledger has one act.",
@@ -52,6 +55,8 @@ OUTCOMES = {
     "first result": "The repeat does not act, and gets the result of the first act.",
     "refused": "The request ends in an error that names the cause, and does not act.",
     "doubt": "The work waits for a person, and does not act meanwhile.",
+    "verified": "No person is asked, the ledger has one act, and the audit log has the verdict of the look-up.",
+    "waits it out": "The work uses up no attempts, and acts once when the service is back.",
     "shown": "The doubt has the act's arguments, and names its run and task, also after the run has ended.",
     "payment shown": "`aip bank doubts` has the offer, the payer and the amount.",
     "held": "The act waits for its approval, and then happens once.",
@@ -71,6 +76,13 @@ EFFECTS = f"{DOUBTED} transaction"  # The roads whose acts are in the effect led
 GUARDED = f"{EFFECTS} framework purchase"  # The roads whose acts pass the guard within some work.
 NO_REPEAT = {OWN_WORK: "framework spend", NO_WORK: "x402"}
 NOT_ENTERED = {NO_RESULT: "purchase x402 spend", OWN_WORK: "framework", NO_DOUBT: "transaction"}
+LOOKED_UP = "function capability connector"  # The roads whose acts take `verify`.
+NOT_LOOKED_UP = {
+    NO_VERIFY: "listed_mcp unlisted_mcp framework x402",
+    NO_DOUBT: "transaction",
+    NO_SALE: "purchase",
+    INSIDE: "spend",
+}
 REDECLARED = {"doubt": f"{EFFECTS} framework", NOT_DECLARED: "spend", BANK: "purchase x402"}
 
 Row = tuple[str, dict[str | DoesNotApply, str]]
@@ -176,6 +188,20 @@ ACTS: dict[str, Row] = {
         },
     ),
     "busy": ("a retry after HTTP 429", {"acts once": GUARDED, NO_STATUS: "x402", INSIDE: "spend"}),
+    "outage": (
+        "an outage that outlasts the attempts",
+        {"waits it out": GUARDED, NO_STATUS: "x402", INSIDE: "spend"},
+    ),
+    "verified_loss": ("a lost answer, with `verify`", {"verified": LOOKED_UP, **NOT_LOOKED_UP}),
+    "verified_careless": (
+        "the same, if `verify` returns an empty list",
+        {"doubt": LOOKED_UP, **NOT_LOOKED_UP},
+    ),
+    "verified_after_intent": (
+        "a crash before the act, with `verify`",
+        {"verified": LOOKED_UP, **NOT_LOOKED_UP},
+    ),
+    "verified_after_act": ("a crash after the act, with `verify`", {"verified": LOOKED_UP, **NOT_LOOKED_UP}),
     "denied": ("a rule denies", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
     "summed": ("a rule's sum is full", {"refused": f"{GUARDED} x402", INSIDE: "spend"}),
     "approved": ("a rule asks for an approval", {"held": GUARDED, "refused": "x402", INSIDE: "spend"}),

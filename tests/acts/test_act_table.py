@@ -4,13 +4,14 @@ from itertools import product
 
 from act_checks import CHECKS
 from act_table import CELLS, OUTCOMES, SEMANTICS, TABLE, DoesNotApply, with_block
+from healing_checks import HEALING_CHECKS
 from once_checks import ONCE_CHECKS
 from simulation.roads import ROADS
 
 
 def test_each_road_has_exactly_one_cell_for_each_check():
     cells = [(road, check) for check, (_, row) in TABLE.items() for road in " ".join(row.values()).split()]
-    assert sorted(cells) == sorted(product(ROADS, CHECKS | ONCE_CHECKS))
+    assert sorted(cells) == sorted(product(ROADS, CHECKS | ONCE_CHECKS | HEALING_CHECKS))
 
 
 def test_each_outcome_is_explained_and_occurs():

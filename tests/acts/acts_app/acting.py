@@ -28,14 +28,36 @@ class Books(BaseModel):
 
 
 def receipt_of(status: int, text: str) -> str:
+    if status == 429:
+        raise aip.Outage("bank", text)
     if status != 200:
-        raise aip.EffectFailed(text) if status in (402, 429) else RuntimeError(text)
+        raise aip.EffectFailed(text) if status == 402 else RuntimeError(text)
     return text
 
 
 async def pay(name: str, usd: int) -> str:
     """Pay an invoice."""
     return receipt_of(*await post("pay", name=name, usd=usd))
+
+
+def pay_blocking(name: str, usd: int) -> str:
+    return receipt_of(*post_blocking("pay", name=name, usd=usd))
+
+
+async def find(name: str, usd: int, order: str = "") -> aip.Happened | aip.NotHappened | list:
+    status, text = await post("find", name=name)
+    if name.endswith("careless"):
+        return []
+    return aip.Happened(text) if status == 200 else aip.NotHappened(after_s=0.5)
+
+
+async def find_request(request: dict) -> aip.Happened | aip.NotHappened | list:
+    found = await find(**request["json"])
+    return aip.Happened({"status": 200, "body": found.result}) if isinstance(found, aip.Happened) else found
+
+
+def verify_of(name: str, look_up=find) -> dict:
+    return {"verify": look_up} if "verified" in name else {}
 
 
 async def pay_at(name: str, usd: int, at_s: float) -> str:
@@ -105,14 +127,13 @@ async def perform(ctx: aip.Context, step: dict) -> str:
         case "function" if step.get("is_stamped"):
             return await ctx.effect(name, pay_at, name, usd, time.time(), key=key)
         case "function":
-            return await ctx.effect(
-                name, pay, name, usd, key=key or None, idempotent=step.get("is_idempotent", False)
-            )
+            options = {"key": key or None, "idempotent": step.get("is_idempotent", False), **verify_of(name)}
+            return await ctx.effect(name, pay_blocking if "thread" in name else pay, name, usd, **options)
         case "transaction":
             return await ctx.effect(name, booking(name), name, usd, key=key or None)
         case "connector":
             request = {"method": "POST", "url": step["url"] or f"{URL}/pay", "json": arguments}
-            answer = await ctx.effect(name, request, key=key or None)
+            answer = await ctx.effect(name, request, key=key or None, **verify_of(name, find_request))
             return receipt_of(answer["status"], answer["body"])
         case "framework":
             return await by_framework(name, [arguments] * step["times"])
@@ -161,6 +182,10 @@ async def pay_for(self, name: str, usd: int) -> str:
     return await pay(name, usd)
 
 
+def pay_in_thread(self, name: str, usd: int) -> str:
+    return pay_blocking(name, usd)
+
+
 async def pay_for_order(self, name: str, usd: int, order: str) -> str:
     return await pay(name, usd)
 
@@ -190,10 +215,10 @@ def of_clerk(name: str):
 
 def of_till(name: str):
     if "_once_" in name:
-        return declared(pay_for_order, name, effect=True, once_per="order")
+        return declared(pay_for_order, name, effect=True, once_per="order", **verify_of(name))
     if IS_REDECLARED and name.endswith(("changed_effect", "changed_durable")):
         return declared(pay_for, name, durable=name.endswith("changed_durable"))
-    return declared(pay_for, name, effect=True)
+    return declared(pay_in_thread if "thread" in name else pay_for, name, effect=True, **verify_of(name))
 
 
 def agent_class(title: str, **capabilities) -> type[aip.Agent]:

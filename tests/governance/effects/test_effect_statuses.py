@@ -45,8 +45,9 @@ async def test_the_status_gives_the_outcome_of_a_write_and_of_any_request_under_
 
 
 @pytest.mark.parametrize("status", ENDS)
-async def test_any_status_is_the_result_of_a_read(status):
-    assert await ends_of(await opened(is_write=False), status) == [status, status]
+async def test_a_status_is_the_result_of_a_read_unless_it_shows_an_outage(status):
+    ends = [EffectFailed, 200] if status in (429, 503) else [status, status]
+    assert await ends_of(await opened(is_write=False), status) == ends
 
 
 async def test_a_server_error_of_another_platform_frees_no_business_key():
