@@ -42,6 +42,7 @@ from ..base.process import Process
 from ..base.run_log import context_of, listening
 from ..base.supervisor import Child
 from ..ipc.paths import NodePaths
+from ..records.left_effects import mark_left_effects
 from ..records.pool import PoolSpec
 from ..records.run_spec import RunSpec
 
@@ -219,6 +220,7 @@ class EmbeddedHost(ProcessHost):
         self.disconnect().result()
         self._control.stop([*self._hosted.values()], joins_threads=True)
         self._cells.stop([*self._hosted.values()])
+        mark_left_effects(self._site.home)
         self._hosted.clear()
         self._stop_listening()
         del EMBEDDED[self._site.platform_id]

@@ -42,7 +42,6 @@ from aip.runtime.guard.approval import COMMENT_CHARS_MAX
 from aip.runtime.guard.row_index import Found
 from aip.runtime.guard.waiting import Place, Reader, WaitQuery
 from aip.runtime.ports import CellLost, EffectGrant, NotSent
-from aip.runtime.running_effects import is_running
 from aip.runtime.state import business_keys, effect_table
 from aip.runtime.state.checkpoint import MADE, CheckpointTable
 from aip.runtime.state.checkpoint_records import DoubtRecord, EffectRecord, NamesRecord, OpenIntent
@@ -58,6 +57,7 @@ from ..clients.effects import EffectsClient
 from ..clients.shard import DOUBTS_PAGE_MAX, ShardClient
 from ..ipc.request import handles
 from ..records.earlier_holders import earlier_holders
+from ..records.left_effects import is_left_running
 from ..records.pool import run_of
 from .retried_effects import RetriedEffects
 
@@ -207,22 +207,14 @@ class ShardDoubts:
 
     async def _follow(self, id: str, ended_in: str = "", asks_because: str = "") -> Doubt | None:
         """Note the end of a doubt's try if the process `ended_in` has made it, or if its process is gone."""
-        before = self._table.doubts.get(id)
-        has_ended = (
-            before is not None
-            and before.is_running
-            and (
-                before.process == ended_in
-                # On the embedded host, the threads of a cell that has ended are still in this process.
-                or (
-                    before.process not in await self._living()
-                    and not is_running(before.key, only_actions=True)
-                )
-            )
-        )
+        doubt = self._table.doubts.get(id)
+        process = doubt.process if doubt and doubt.is_running else ""
+        is_gone = process not in ("", ended_in) and process not in await self._living()
         if (doubt := self._table.doubts.get(id)) is None:
             return None
-        has_ended = has_ended and before is not None and doubt.process == before.process
+        has_ended = doubt.process == process and (
+            process == ended_in or (is_gone and not is_left_running(self._process.site.home, doubt.key))
+        )
         if (followed := doubt.followed(self._process.clock() * has_ended, asks_because)) != doubt:
             self._keep(DoubtRecord(followed))
             if doubt.is_retried and not followed.is_retried:

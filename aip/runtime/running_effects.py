@@ -32,7 +32,7 @@ class Try:
     returned: tuple[object] | None = None  # The result of that function.
 
     def __post_init__(self) -> None:
-        self.key = _of_any_try(self.key)
+        self.key = key_of_any_try(self.key)
 
     def begin(self) -> None:
         _RUNNING[self] = (self,)
@@ -60,15 +60,19 @@ _TRIES = ContextVar[tuple[Try, ...]]("aip_tries", default=())  # The tries that 
 _RUNNING: dict[object, tuple[Try, ...]] = {}  # Other threads change this, so each search takes a copy.
 
 
-def _of_any_try(key: str) -> str:
+def key_of_any_try(key: str) -> str:
     return own_key(key).partition("~try")[0]
 
 
-def is_running(key: str, *, only_actions: bool = False) -> bool:
+def is_running(key: str) -> bool:
     """Return whether a try under `key` is running. The agents are not compared, which can only make a caller wait longer."""
-    key = _of_any_try(key)
-    tries = (other for tries in _RUNNING.copy().values() for other in tries)
-    return any(other.key == key and (other.has_action or not only_actions) for other in tries)
+    key = key_of_any_try(key)
+    return any(other.key == key for tries in _RUNNING.copy().values() for other in tries)
+
+
+def acting_keys() -> set[str]:
+    """Return the keys of the running tries whose actions have begun."""
+    return {other.key for tries in _RUNNING.copy().values() for other in tries if other.has_action} - {""}
 
 
 def is_within_effect() -> bool:

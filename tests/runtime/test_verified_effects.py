@@ -257,7 +257,7 @@ async def test_a_search_with_other_arguments_settles_nothing(p):
     bank.faults, bank.answers = ["lost"], [None, aip.NotHappened(after_s=1)]
     for usd in 10, 20:
         with pytest.raises(EffectInDoubt):
-            await call(p, "function", usd)
+            await p.call("till/a", "function", usd=usd)
         p.clock.skipped_s += 1_000
     assert (bank.paid, len(bank.answers)) == ([10], 1)
 
