@@ -138,6 +138,7 @@ class ShardClient(Client):
         "WaitQuery": "aip.runtime.guard.waiting",
         "Stranded": "aip.runtime.stranded",
         "Doubt": "aip.runtime.state.doubt",
+        "Verdict": "aip.runtime.state.doubt",
         "Call": "aip.runtime.state.open_doubts",
         "Tally": "aip.runtime.state.canary",
         "Upgrade": "aip.runtime.state.version_routing",

@@ -53,6 +53,13 @@ class NotHappened:
             )
 
 
+def take_look_up() -> Callable[[], Any] | None:
+    """Return the look-up of the effect that is being asked for, and hide it from all that this effect starts."""
+    look_up = LOOK_UP.get()
+    LOOK_UP.set(None)
+    return look_up
+
+
 def bound_look_up(verify: Verify, /, *args: Any, **kwargs: Any) -> Callable[[], Any]:
     """Bind `verify` to copies of the effect's arguments, since the effect may change those in place."""
     from ..runtime.durable.arguments import is_of_turn

@@ -15,7 +15,7 @@ from typing import Any, cast
 import msgspec
 
 from ...agent import Context, Principal, turn_of
-from ...agent.verify import LOOK_UP
+from ...agent.verify import take_look_up
 from ...base.ids import (
     ACROSS_RUNS,
     base_type,
@@ -618,22 +618,27 @@ class Actions:
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
         """Perform an effect through the effect gateway, which handles kill orders, policy, the effect record and auditing."""
-        turn = self.turn
+        turn, look_up = self.turn, take_look_up()
         turn.check_running()
         async with keyed_effect(
             turn, connector, key, lambda: digest_of(request), only_reads(request)
         ) as own_key:
             ask = functools.partial(
-                self._ask_effect, connector, request, own_key or turn.idempotency_key, timeout_s
+                self._ask_effect,
+                connector,
+                request,
+                own_key or turn.idempotency_key,
+                timeout_s,
+                look_up is not None,
             )
-            answer = await verified(
-                turn, LOOK_UP.get(), lambda found: codec.encode(found, turn.cell.limits), ask
-            )
+            answer = await verified(turn, look_up, lambda found: codec.encode(found, turn.cell.limits), ask)
         if not only_reads(request):
             await note_effect(turn, connector, key)
         return answer
 
-    async def _ask_effect(self, connector: str, request: Any, key: str, timeout_s: float | None) -> Any:
+    async def _ask_effect(
+        self, connector: str, request: Any, key: str, timeout_s: float | None, is_verified: bool
+    ) -> Any:
         turn = self.turn
         until = turn.cell.clock() + (turn.cell.limits.call_timeout_s if timeout_s is None else timeout_s)
         if turn.envelope.deadline:
@@ -650,7 +655,7 @@ class Actions:
             await note(connector)
         try:
             return await turn.cell.services.effects.perform(
-                with_label(turn.envelope, VERIFIED, "1") if LOOK_UP.get() else turn.envelope,
+                with_label(turn.envelope, VERIFIED, "1") if is_verified else turn.envelope,
                 turn.agent,
                 activation.incarnation,
                 connector,
@@ -686,6 +691,7 @@ class Actions:
         bound: Callable[[], Any] | None = None,
         marks: tuple[bytes, ...] = (),
     ) -> Any:
+        look_up = take_look_up()
         async with keyed_effect(self.turn, name, key, lambda: arguments) as own_key:
             result = await own_effect.of_function(
                 self.turn,
@@ -697,7 +703,7 @@ class Actions:
                 marks,
                 action,
                 timeout_s,
-                LOOK_UP.get(),
+                look_up,
             )
         await note_effect(self.turn, name, key)
         return result

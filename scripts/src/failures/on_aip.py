@@ -93,6 +93,18 @@ _UPGRADE = """    State = Account
     async def on_upgrade(self, state: dict, version: str) -> dict:
         return {"credit": state["balance"]} if "balance" in state else state
 """
+_FIND = """async def find(reference: str, to: str, amount: int) -> aip.Happened | aip.NotHappened:
+    async with httpx.AsyncClient() as http:
+        answer = await http.post(f"{os.environ['BANK_URL']}/find", json={"key": reference})
+    count = answer.raise_for_status().json()
+    return aip.Happened(f"paid {amount} to {to}") if count else aip.NotHappened(after_s=30)
+
+
+async def pay("""
+_VERIFY = Cure(
+    "`verify`",
+    [("async def pay(", _FIND), ("key=ctx.once(reference))", "key=ctx.once(reference), verify=find)")],
+)
 MANAGER = Program(
     "aip",
     "manager",
@@ -105,6 +117,7 @@ MANAGER = Program(
         "renamed field": _RENAMED_FIELD,
     },
     cures={
+        **dict.fromkeys((2, 3, 4), _VERIFY),
         11: Cure(
             "`ctx.patched`",
             release=[(_PAY, f'        if await ctx.patched("announce"):\n    {_ANNOUNCE}{_PAY}')],

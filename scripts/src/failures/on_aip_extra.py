@@ -10,24 +10,13 @@ _FILES = ("aip_extra_door.py", "aip_extra.py", *MANAGER.files)
 _IDEMPOTENT = Cure(
     "`idempotent=True`", [("key=ctx.once(reference))", "key=ctx.once(reference), idempotent=True)")]
 )
-_CONNECTOR = """    import json, os, pathlib
-    allowed = [{"url": f"{os.environ['BANK_URL']}/pay", "methods": ["POST"]}]
-    bank = {"connector": "http", "allow": allowed, "private": ["127.0.0.1/32"], "keep": "7d"}
-    (home := pathlib.Path(os.environ["AIP_HOME"])).mkdir(0o700)
-    (home / "effects.yaml").write_text(json.dumps({"connectors": {"bank": bank}}))
-"""
-_REQUEST = """async def payment(self, to: str, amount: int, ctx: aip.Context) -> Any:
-        body = {"to": to, "amount": amount, "key": ctx.agent_key}
-        return await ctx.effect("bank", {"method": "POST", "url": f"{os.environ['BANK_URL']}/pay", "json": body})
-
-    @aip.capability(durable=True)
-    async def settle("""
-_STORE_AND_FORWARD = Cure(
-    "a connector with `keep`",
+_CHECK = "    answer.raise_for_status()\n"
+_CATCH = "        except aip.EffectFailed:  # Otherwise"
+_OUTAGE = Cure(
+    "`aip.Outage`",
     [
-        ("    return await deploy({", _CONNECTOR + "    return await deploy({"),
-        ('Bookkeeper"}', 'Bookkeeper", "effects": ["bank"]}'),
-        ("async def settle(", _REQUEST),
+        (_CHECK, f'    if answer.status_code == 503:\n        raise aip.Outage("bank")\n{_CHECK}'),
+        (_CATCH, f"        except aip.Outage:\n            raise\n{_CATCH}"),
     ],
 )
 _READ = 'await ctx.step("statement", read_statement)'
@@ -40,7 +29,7 @@ PROGRAMS = (
         releases={"reads the total": READS_THE_TOTAL},
         cures={
             25: _IDEMPOTENT,
-            26: _STORE_AND_FORWARD,
+            26: _OUTAGE,
             27: Cure(
                 "`asyncio.wait_for` around the step",
                 [

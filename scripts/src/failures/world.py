@@ -3,6 +3,7 @@
 POST /pay   {"to", "amount", "key"}  Pays. `key` is the idempotency key, which is recorded and otherwise ignored.
 POST /note  {"to", "key"}            Sends a letter, which changes the world but moves no money.
 POST /look  {"to"}                   Reads something, and may be repeated freely.
+POST /find  {"key"}                  Counts the payments that have this key.
 POST /v1/chat/completions            Answers as the script says, streamed or not.
 """
 
@@ -113,6 +114,8 @@ class _Request(BaseHTTPRequestHandler):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         if self.path.endswith("/chat/completions"):
             self._complete(body)
+        elif self.path == "/find":
+            self._answer(HTTPStatus.OK, json.dumps(self.server.count(kind="pay", key=body["key"])))
         else:
             status = self.server.receive(Entry(self.path[1:], **body))
             self._answer(status, json.dumps(self.server.answers.get(body["to"], {})))
