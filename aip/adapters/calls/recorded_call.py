@@ -32,7 +32,7 @@ from contextvars import ContextVar
 from decimal import Decimal
 from typing import Any
 
-from ...errors import MAY_HAVE_ACTED, AIPError, InvalidPayload
+from ...errors import MAY_HAVE_ACTED, AIPError, InvalidPayload, Outage
 from ...redaction import redacted
 from ...runtime import codec
 from ...runtime.agent_error import mark_acted, may_have_acted, remove_secrets
@@ -163,7 +163,9 @@ class RecordedCall:
         except Exception as error:
             self.failure = error
             vars(error).pop(ATTRIBUTE, None)  # Drop any metadata that a nested call attached to the error.
-            if self.results or isinstance(error, ENDS_THE_ATTEMPT) or not (more := self._more()):
+            # A result that holds an outage would be replayed for as long as the work waits.
+            is_passing = isinstance(error, (*ENDS_THE_ATTEMPT, Outage))
+            if self.results or is_passing or not (more := self._more()):
                 raise
             if self._can_carry(error, more):
                 vars(error)[ATTRIBUTE] = more

@@ -26,19 +26,13 @@ def pay() -> None:
 
 
 class Till(aip.Agent):
-    reentrant = True
-
     @aip.capability
     async def function(self, ctx: aip.Context) -> None:
-        await ctx.effect("pay", pay)
+        await ctx.effect("pay", pay, timeout_s=0.1)
 
-    @aip.capability(effect=True)
+    @aip.capability(effect=True, timeout_s=0.5)
     def whole(self) -> None:
         pay()
-
-    @aip.capability
-    def reach(self) -> None:
-        is_reached.wait()
 
     @aip.capability
     def open(self) -> bool:
@@ -84,10 +78,9 @@ async def until(condition):
 
 
 async def cut_off(p, agent: str, capability: str) -> str:
-    calling = asyncio.ensure_future(p.call(agent, capability))
-    await p.call(agent, "reach")
-    calling.cancel()
-    return next(iter(await until(lambda: p.checkpoints.table.doubts)))
+    with pytest.raises(aip.EffectInDoubt) as raised:
+        await p.call(agent, capability)
+    return raised.value.details["doubt"]
 
 
 async def test_the_doubt_of_a_function_is_freed_only_after_its_end(p):
