@@ -43,6 +43,15 @@ OF_VARIANTS = {
     ("function", "idempotent_after_loss"): "acts twice",
 }
 
+HEALING_IN_CI = {
+    ("capability", "thread_goes_on"),
+    ("capability", "verified_careless"),
+    ("connector", "verified_after_act"),
+    ("function", "verified_after_intent"),
+    ("function", "outage"),
+    ("listed_mcp", "outage"),
+}
+
 Cell = tuple[str, str]
 
 
@@ -61,6 +70,8 @@ def in_order() -> list[Cell]:
 
 def is_nightly(cell: Cell) -> bool:
     road, check = cell
+    if check in HEALING_CHECKS or check in HEALING_VARIANTS:
+        return cell not in HEALING_IN_CI
     if check not in ONCE_CHECKS:
         return False
     roads = [other for other in ROADS if (other, check) in EXPECTED]

@@ -759,6 +759,7 @@ class Gateway:
             # Another platform knows a retry by its agent, but the next holder of a business key may be any agent.
             is_open = effect_table.outcome_of_status(error.details["status"]) is Outcome.UNKNOWN
             outcome = Outcome.UNKNOWN if is_open else outcome
+            effect.is_unanswered = error.details["status"] == 503
         if (ending := ENDINGS[outcome]).state is State.OPEN:
             self._note(effect, ending.audited_as, why=why, raced=effect.raced)
             return self._doubt(effect, why) if isinstance(error, Exception) else error
@@ -770,9 +771,7 @@ class Gateway:
             # The effect did not happen, but that could not be stored. Its record still says "begun", so its outcome counts as
             # unknown, which is the safe assumption.
             self._note(effect, "effect.unrecorded", why=lost.message)
-        if isinstance(error, EffectFailed) and (
-            error.details.get("is_unreachable") or error.details.get("status") == 429
-        ):
+        if isinstance(error, EffectFailed) and _is_away(effect, error):
             return effect.outage(error.message, error.hint)
         if isinstance(error, AIPError) or not isinstance(error, Exception):
             return error
@@ -875,6 +874,15 @@ class Gateway:
             record, message=self._vault.redact(record.message), details=self._vault.redact(record.details)
         )
         return error if hidden == record else from_record(hidden)
+
+
+def _is_away(effect: _Effect, error: EffectFailed) -> bool:
+    """Return whether a connector's own error shows an outage. That of another platform has the HTTP status."""
+    status, may_repeat = (
+        error.details.get("status"),
+        effect.connector and effect.connector.config.repeat_in_doubt,
+    )
+    return bool(error.details.get("is_unreachable") or status == 429 or (status == 503 and may_repeat))
 
 
 def _decode(request: bytes) -> Any:

@@ -18,7 +18,7 @@ after that wait plus some jitter, so that the callers do not all return at once.
 requested wait.
 
 An outage of a named service (`runtime/outages.py`) uses up no attempts, unless the task forbids a retry of its error. The task
-waits as a stalled message does, for up to `OUTAGE_S_MAX` from its start.
+waits as a stalled message does, for up to `OUTAGE_S_MAX`.
 """
 
 from __future__ import annotations
@@ -41,15 +41,13 @@ from ...errors import (
 )
 from ...runtime.backoff import Backoff, asked_in, asked_pause_s
 from ...runtime.outages import service_away, stall_s
-from ..plan import Retry
-from .run_tasks import TaskRun
+from ..plan import Retry, TaskSpec
 
 RETRY_AFTER_S_MAX = 86_400.0  # The longest rate limit windows of endpoints last one day.
 OUTAGE_S_MAX = 7 * 86_400.0
-OUTAGE_PAUSE_S = (
-    1.0,
-    30.0,
-)  # The pause in an outage is the task's age within these bounds, unless `stall_s` is longer.
+# The pause is the outage's age within these bounds, unless `stall_s` is longer.
+OUTAGE_PAUSE_S = (1.0, 30.0)
+OUTAGE_OVER_S = 300.0  # An outage counts as over if no error comes this long after its last retry was due.
 
 _NEVER = (UserError, Refused, Cancelled, Deadlock, EffectInDoubt, Corrupt)
 
@@ -79,16 +77,28 @@ def again_at_s(
     return now_s + max(pause_s, asked_pause_s(asked_s, rng) if asked_s else 0.0)
 
 
-def after_outage_s(
-    task: TaskRun, error: ErrorRecord, now_s: float, crowd: int, rng: random.Random
-) -> float | None:
-    """Return when to try `task` again if it waits out `error`, and otherwise None. `crowd` counts the run's delayed work."""
-    retry, age_s = task.spec.retry, now_s - (task.started_at_s or now_s)
-    # The tasks of a child plan wait by themselves.
-    may_wait = (
-        retry.attempts > 1 and {family(error), "transient", "any"} & retry.on and task.spec.plan is None
-    )
-    if not (may_wait and service_away(error) and age_s < OUTAGE_S_MAX):
-        return None
-    pause_s = max(min(max(age_s, OUTAGE_PAUSE_S[0]), OUTAGE_PAUSE_S[1]), stall_s(age_s, crowd))
-    return now_s + Backoff(pause_s, max_s=pause_s).pause_after_s(1, asked_in(error.details), rng)
+class Outages:
+    """The outages that a run's tasks are waiting out. This is not journaled, so a restart makes an outage young again."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
+        self._spans: dict[
+            str, tuple[float, float]
+        ] = {}  # By service: its first error, and the latest retry that is due.
+
+    def again_at_s(self, spec: TaskSpec, error: ErrorRecord, now_s: float, crowd: int) -> float | None:
+        """Return when to try a task again if it waits out `error`, and otherwise None. `crowd` counts the run's delayed work."""
+        retry, service = spec.retry, service_away(error)
+        may_retry = retry.attempts > 1 and {family(error), "transient", "any"} & retry.on
+        if (
+            not (service and may_retry) or spec.plan is not None
+        ):  # The tasks of a child plan wait by themselves.
+            return None
+        self._spans = {name: span for name, span in self._spans.items() if now_s < span[1] + OUTAGE_OVER_S}
+        since_s, due_s = self._spans.get(service, (now_s, now_s))
+        if (age_s := now_s - since_s) >= OUTAGE_S_MAX:
+            return None
+        pause_s = max(min(max(age_s, OUTAGE_PAUSE_S[0]), OUTAGE_PAUSE_S[1]), stall_s(age_s, crowd))
+        again_s = now_s + Backoff(pause_s, max_s=pause_s).pause_after_s(1, asked_in(error.details), self._rng)
+        self._spans[service] = since_s, max(due_s, again_s)
+        return again_s

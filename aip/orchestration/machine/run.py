@@ -118,7 +118,7 @@ from .alarms import NO_UNIT, wakes_at_s
 from .decision import BY_EXPIRY, TooManyGates, check_decision, needed_of_people, unsettled_units
 from .ready_queue import Release, release
 from .result_expiry import ResultExpiry
-from .retry import after_outage_s, again_at_s
+from .retry import Outages, again_at_s
 from .run_end import CANCEL_GRACE_S as CANCEL_GRACE_S
 from .run_lifecycle import RunState, TaskState
 from .run_state import Run
@@ -165,6 +165,7 @@ class RunMachine:
         self._reputation = reputation
         self._step = RunStep(self.run, load, limits, weights, is_durable)
         self.progress = self._step.progress
+        self._outages = Outages(rng)
 
     # The interface for the driver
 
@@ -524,7 +525,9 @@ class RunMachine:
                 )
                 text = f"waits for the lift of a kill order: {error.message}"[:PROGRESS_CHARS_MAX]
                 self.progress[task.name] = msg.AttemptProgress(attempt.id, attempt.lease, text)
-            elif again := after_outage_s(task, error, self._step.now_s, self.run.delayed_count, self._rng):
+            elif again := self._outages.again_at_s(
+                task.spec, error, self._step.now_s, self.run.delayed_count
+            ):
                 counted, text = False, f"waits: {error.message}"[:PROGRESS_CHARS_MAX]
                 self.progress[task.name] = msg.AttemptProgress(attempt.id, attempt.lease, text)
             else:

@@ -78,7 +78,7 @@ async def _settle(turn: CellTurn, look_up: LookUp, encode: Encode, error: Effect
     except AIPError:
         raise error from None  # The work is tried again when the shard is back, as in `report`.
     if doubt is None:
-        raise Sleeping(f"{error.message}; its record has changed since", until_s=now())
+        raise error  # The run or the broker finds that the doubt has ended, and goes on.
     by, began_s, again_s = _name_of(look_up), now(), None
     pause_s = min(max((began_s - doubt.at) / 2, PAUSE_S[0]), PAUSE_S[1])
     is_patient = began_s < doubt.at + PATIENCE_S
