@@ -7,7 +7,8 @@ new submissions and `aip gc`. Restarts are slow, so a batch of seeds shares one 
 
 After each event, each piece must be running, waiting for a stated reason, done, or listed for a person, and nothing may be paid
 twice. At the end an operator works through the inbox. Each occurrence must then have made exactly its payments, and each planned
-time must have run once or be listed as dropped.
+time must have run once or be listed as dropped. The pieces of every third seed look their doubts up with `verify`, and meet an
+outage in place of a decline.
 
 For a case, the ledger must also equal an agent's books, cancelled work must stay unpaid, new work must be paid at the deployed
 amount and within the deployed rule, and work that an edit holds must be listed and go on by itself under a release that fits.

@@ -10,9 +10,14 @@ from pydantic import BaseModel
 
 import aip
 
-from ..outside import PLANTED, Ledger
+from ..outside import PLANTED, Ledger, receipt
 
 Job = dict[str, Any]
+
+
+def heals(job: Job) -> bool:
+    """Return whether the piece uses `verify` and `Outage`. The commit of `--against` may lack them."""
+    return bool(job["heals"]) and hasattr(aip, "Outage")
 
 
 async def stand_still(job: Job, spot: str) -> None:
@@ -40,9 +45,16 @@ async def move(job: Job, ref: str, part: str, payer: str) -> str:
         raise aip.EffectFailed(f"{PLANTED}: {ref} is always declined")
     await stand_still(job, f"{part} request")
     strikes = job["fault_at"] == part and job["fault"] != "bug" and ledger.write_once("struck", job["id"])
-    receipt = await ledger.move(ref, payer, "shop", 1, job["fault"] if strikes else "")
+    if strikes and job["fault"] == "declined" and heals(job):
+        ledger.write_once("fault", ref, "outage")
+        raise aip.Outage("ledger", f"{PLANTED}: it is away at {ref}")
+    moved = await ledger.move(ref, payer, "shop", 1, job["fault"] if strikes else "")
     await stand_still(job, f"{part} answer")
-    return receipt
+    return moved
+
+
+async def find(job: Job, ref: str, part: str, payer: str) -> Any:
+    return aip.Happened(receipt(ref)) if Ledger(job["ledger"]).has_booked(ref) else aip.NotHappened(after_s=1)
 
 
 async def length_of_sleep(job: Job) -> int:
@@ -58,7 +70,10 @@ async def pay(ctx: aip.Context, job: Job, n: int | str, part: str, payer: str) -
     if part == "b" and job["how"] == "event":
         await ctx.wait_for_event(f"go:{job['id']}")
     await ctx.step(f"prepare-{part}", prepare, job, ref, part)
-    await ctx.effect(f"pay-{ref}", move, job, ref, part, payer)
+    if heals(job):
+        await ctx.effect(f"pay-{ref}", move, job, ref, part, payer, verify=find)
+    else:
+        await ctx.effect(f"pay-{ref}", move, job, ref, part, payer)
 
 
 def planned_s(ctx: aip.Context) -> int:

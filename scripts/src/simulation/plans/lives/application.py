@@ -73,6 +73,7 @@ class Application:
     def job(self, piece: Piece, n: int = 0) -> dict[str, Any]:
         """Return what an agent is told about the occurrence `n` of a piece. Only the last request has the cut."""
         fields = {name: value for name, value in asdict(piece).items() if name not in ("moments", "seed")}
+        fields["heals"] = piece.seed % 3 == 0
         is_last = piece.kind not in ("topic", "address") or n == len(piece.moments) - 1
         return fields | {
             "n": n,
