@@ -22,6 +22,7 @@ from aip.errors import AIPError, DeadlineExceeded, EffectFailed, EffectInDoubt, 
 from aip.protocols.mcp.connection import ToolServerLost
 from aip.protocols.mcp.lines import MESSAGE_BYTES_MAX
 from aip.protocols.mcp.untrusted import ToolFailed
+from aip.runtime.outages import service_away
 from aip.storage.settings import Home
 from aip.storage.settings.dev_records import offer
 
@@ -298,3 +299,14 @@ async def test_an_effect_that_may_have_acted_is_not_sent_again(status, answer, r
             with pytest.raises(kind):
                 await x.platform.call("tools.x/any", "greet", fields={"idempotency_key": "order"})
     assert len(sent) == calls
+
+
+@pytest.mark.parametrize(
+    ("status", "is_effect", "service"),
+    [(429, True, "x"), (429, False, "x"), (503, True, ""), (503, False, "x"), (500, False, "")],
+)
+async def test_a_status_is_an_outage_only_if_a_repeat_is_safe(status, is_effect, service):
+    app = raw(lambda _: ({"content-type": "application/json"}, b"<html>"), status)
+    config = {"protocol": "2025-11-25", "effects": ["greet"] * is_effect}
+    async with listening(app) as url, served(url=url, **config) as x:
+        assert service_away(await refused(x.call("greet"))) == service
