@@ -13,11 +13,16 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from aip.base.system.record_locks import exclusive, is_locked
-from aip.runtime.running_effects import acting_keys, key_of_any_try
+from aip.runtime.running_effects import running_tries
+from aip.runtime.state.doubt import key_of_any_try
 from aip.storage import stores
 from aip.storage.settings import Home
 
 LOOK_EVERY_S = 0.1
+
+
+def _acting_keys() -> set[str]:
+    return {key_of_any_try(running.key) for running in running_tries() if running.has_action}
 
 
 def _path(home: Home, key: str) -> Path:
@@ -27,11 +32,11 @@ def _path(home: Home, key: str) -> Path:
 def mark_left_effects(home: Home) -> None:
     def hold(key: str, locked: ExitStack) -> None:
         with locked:
-            while key in acting_keys():
+            while key in _acting_keys():
                 time.sleep(LOOK_EVERY_S)
             _path(home, key).unlink(missing_ok=True)
 
-    for key in acting_keys():
+    for key in _acting_keys():
         with suppress(OSError):  # An earlier platform of this process may have the lock already.
             (locked := ExitStack()).enter_context(exclusive(_path(home, key)))
             threading.Thread(target=hold, args=(key, locked), name="aip-left-effect", daemon=True).start()
@@ -39,4 +44,4 @@ def mark_left_effects(home: Home) -> None:
 
 def is_left_running(home: Home, key: str) -> bool:
     """Return whether the effect `key` is still acting for a cell of the embedded host that has ended."""
-    return (key := key_of_any_try(key)) in acting_keys() or is_locked(_path(home, key))
+    return (key := key_of_any_try(key)) in _acting_keys() or is_locked(_path(home, key))

@@ -18,7 +18,6 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 
 from ..errors import Cancelled
-from .state.shared_keys import own_key
 
 
 @dataclass(eq=False, slots=True)
@@ -30,9 +29,6 @@ class Try:
     is_cut_off: bool = False
     has_thread: bool = False  # Whether its whole function has begun to run in a thread.
     returned: tuple[object] | None = None  # The result of that function.
-
-    def __post_init__(self) -> None:
-        self.key = key_of_any_try(self.key)
 
     def begin(self) -> None:
         _RUNNING[self] = (self,)
@@ -60,19 +56,8 @@ _TRIES = ContextVar[tuple[Try, ...]]("aip_tries", default=())  # The tries that 
 _RUNNING: dict[object, tuple[Try, ...]] = {}  # Other threads change this, so each search takes a copy.
 
 
-def key_of_any_try(key: str) -> str:
-    return own_key(key).partition("~try")[0]
-
-
-def is_running(key: str) -> bool:
-    """Return whether a try under `key` is running. The agents are not compared, which can only make a caller wait longer."""
-    key = key_of_any_try(key)
-    return any(other.key == key for tries in _RUNNING.copy().values() for other in tries)
-
-
-def acting_keys() -> set[str]:
-    """Return the keys of the running tries whose actions have begun."""
-    return {other.key for tries in _RUNNING.copy().values() for other in tries if other.has_action} - {""}
+def running_tries() -> set[Try]:
+    return {other for tries in _RUNNING.copy().values() for other in tries if other.key}
 
 
 def is_within_effect() -> bool:

@@ -38,7 +38,21 @@ def pay(book):
 def die():
     os.kill(os.getpid(), signal.SIGKILL)
 
+def pay_and_die(book, is_sent):
+    if not Path(book).exists():
+        Path(book).write_text("x" * is_sent)
+        die()
+    Path(book).write_text(Path(book).read_text() + "x")
+    return "paid"
+
+def find(book, is_sent):
+    return aip.Happened("found") if Path(book).read_text() else aip.NotHappened(after_s=0.5)
+
 class Payer(aip.Agent):
+    @aip.capability(durable=True)
+    async def verified(self, book: str, is_sent: bool, ctx: aip.Context) -> str:
+        return await ctx.effect("verified", pay_and_die, book, is_sent, verify=find)
+
     @aip.capability(effect=True)
     def pay(self, book: str) -> str:
         return pay(book)
@@ -189,6 +203,15 @@ def test_the_effects_of_a_dead_cell_are_accounted_for_without_a_retry(
     if within:
         assert running.resolve_effect(row_of(running, key)["id"], True)["continues"] == []
     assert key not in json.dumps(running.approvals())
+
+
+@pytest.mark.parametrize("is_sent", [pytest.param(True, marks=pytest.mark.nightly), False])
+def test_a_look_up_settles_the_doubt_of_a_killed_cell(running: Platform, book: Path, is_sent: bool) -> None:
+    message = running.send("payer/verified", {"book": str(book), "is_sent": is_sent}, "verified")
+    assert (running.wait(message, for_people=False), book.read_text()) == (
+        "found" if is_sent else "paid",
+        "x",
+    )
 
 
 def test_all_effects_of_a_killed_cell_are_listed_before_their_message_is_retried(

@@ -80,9 +80,9 @@ from ...runtime.envelope import OWN, Envelope, work_ids
 from ...runtime.guard.checks import Recall, action_of
 from ...runtime.guard.credential import person_of
 from ...runtime.ports import ANY_REQUEST, EffectGrant, EffectRequest
-from ...runtime.running_effects import Try, is_running
+from ...runtime.running_effects import Try
 from ...runtime.state import effect_table
-from ...runtime.state.doubt import OTHER_REQUEST, VERIFIED, report, work_in
+from ...runtime.state.doubt import OTHER_REQUEST, VERIFIED, is_running, report, work_in
 from ...runtime.state.effect_table import ENDINGS, Outcome, Record, State
 from ...runtime.state.shared_keys import BUSINESS, unmarked
 from ...runtime.unknown_outcome import UNKNOWN

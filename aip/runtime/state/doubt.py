@@ -29,8 +29,9 @@ from ...base.principals import folded
 from ...errors import AIPError, EffectInDoubt, InvalidPayload, NotFound, UsageError
 from .. import codec
 from ..ports import EffectRequest
+from ..running_effects import running_tries
 from ..waits import DOUBT, arguments_digest, how_to_resolve
-from .shared_keys import unmarked
+from .shared_keys import own_key, unmarked
 
 # The maximum number of effects in doubt, which the shard keeps in memory. Beyond it, work fails instead of waiting.
 DOUBTS_MAX = 10_000
@@ -218,6 +219,16 @@ async def report(ledger: object, doubt: Doubt, *, is_audited: bool = False) -> E
     if id:
         error.hint, error.details["doubt"] = f"check the outside system, then: {how_to_resolve(id)}", id
     return error
+
+
+def key_of_any_try(key: str) -> str:
+    """Return the `own_key` that an effect's first try shares with those after an exception, whose keys end like `~try2`."""
+    return own_key(key).partition("~try")[0]
+
+
+def is_running(key: str) -> bool:
+    """Return whether this process runs a try under `key`. Agents are not compared, which can only make a caller wait longer."""
+    return key_of_any_try(key) in {key_of_any_try(running.key) for running in running_tries()}
 
 
 def still_running(doubt: Doubt) -> UsageError:

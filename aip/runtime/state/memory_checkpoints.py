@@ -16,10 +16,9 @@ from ..ports import (
     EffectRequest,
     Logged,
 )
-from ..running_effects import is_running
 from .checkpoint import CheckpointTable
 from .checkpoint_records import DoubtRecord, Record
-from .doubt import Doubt, Verdict
+from .doubt import Doubt, Verdict, is_running
 
 
 class MemoryCheckpoints:

@@ -26,9 +26,18 @@ from ..guard.approval import Grants, digest
 from ..guard.conversations import conversation_owner
 from ..guard.credential import person_of
 from ..ports import ANY_REQUEST, EffectRequest
-from ..running_effects import is_running
 from ..state import effect_table
-from ..state.doubt import OTHER_REQUEST, SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, Doubt, Doubts, cut, report, work_in
+from ..state.doubt import (
+    OTHER_REQUEST,
+    SAYS_CHARS_MAX,
+    SCHEMA_BYTES_MAX,
+    Doubt,
+    Doubts,
+    cut,
+    is_running,
+    report,
+    work_in,
+)
 from ..state.effect_table import Outcome, Record, State, Step
 from ..transcripts.transcript import StepsDiverged
 from .effect_ledger import asked_by, request_of_work, sharing

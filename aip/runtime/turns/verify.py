@@ -30,7 +30,7 @@ from ..agent_error import agent_error
 from ..backoff import asked_in
 from ..envelope import Kind
 from ..running_effects import is_within_effect
-from ..state.doubt import OTHER_REQUEST, Doubt, Doubts, Verdict, check_result
+from ..state.doubt import OTHER_REQUEST, Doubt, Doubts, Verdict, check_result, key_of_any_try
 from ..state.repeat_table import id_of
 from ..unknown_outcome import leaves_unknown, was_never_sent
 from .effect_ledger import count
@@ -137,7 +137,7 @@ async def _verdict(
         raise UsageError("it finds nothing, but the try is not known to have ended without acting")
     if not doubt.ended_at or began_s < doubt.ended_at + answer.after_s:
         return None
-    counter = f"aip.verified:{id_of(doubt.key.partition('~try')[0])}"
+    counter = f"aip.verified:{id_of(key_of_any_try(doubt.key))}"
     if (repeats := await count(turn, counter, 0)) >= REPEATS_MAX:
         raise UsageError(f"it finds nothing, and the effect has been repeated {repeats} times already")
     await count(turn, counter, repeats + 1)
