@@ -27,8 +27,9 @@ IS_LOOKING = ContextVar("aip_is_looking", default=False)
 class Happened:
     """The answer of a `verify=` function that has found its effect. The work goes on with `result`.
 
-    Leave the result out if the effect returns nothing. A result that is None, false or empty counts as "not known", since a
-    search that finds nothing returns such a value.
+    Args:
+        result: What the effect would have returned. Leave it out if that is nothing. A result that is None, false or empty
+            counts as "not known", since a search that finds nothing returns such a value.
     """
 
     result: Any = NO_RESULT
@@ -38,8 +39,9 @@ class Happened:
 class NotHappened:
     """The answer of a `verify=` function that has searched for its effect, and has found that it has not happened.
 
-    A request may still be on its way. So the answer counts only if the search began at least `after_s` seconds after the end of
-    the effect's thread or process. Until then, the work sleeps and asks again.
+    Args:
+        after_s: The seconds for which a request may still be on its way. The answer counts only if the search began at least so
+            long after the end of the effect's thread or process. Until then, the work sleeps and asks again.
     """
 
     after_s: float
