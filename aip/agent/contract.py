@@ -28,6 +28,7 @@ from ..runtime.terms import OF_FUNCTIONS, PLAIN, WAIT_S_MAX, Approval, Terms, ch
 from .context import Context
 from .method_calls import guarded
 from .reservation import with_micro_dollars
+from .verify import Verify, check_verify
 
 F = TypeVar("F", bound=Callable[..., Any])
 # The prefix of the attributes that hold the functions in `tools`. Its dot avoids clashes with user attributes.
@@ -49,6 +50,7 @@ class Mark:
     may_repeat: bool = False
     slow_step_s: float = 0
     step_timeout_s: float = 0
+    verify: Verify | str | None = None
 
 
 @overload
@@ -70,6 +72,7 @@ def capability(
     may_repeat: bool = False,
     slow_step_s: float | None = None,
     step_timeout_s: float | None = None,
+    verify: Verify | str | None = None,
 ) -> Callable[[F], F]: ...
 def capability(
     function: Any = None,
@@ -87,6 +90,7 @@ def capability(
     may_repeat: bool = False,
     slow_step_s: float | None = None,
     step_timeout_s: float | None = None,
+    verify: Verify | str | None = None,
 ) -> Any:
     """Mark a method as a capability: `@capability`, or `@capability("domain.name", cost={"tool_calls": 1}, timeout_s=30)`.
 
@@ -110,6 +114,8 @@ def capability(
             otherwise wait for an approval.
         slow_step_s: Seconds after which a `ctx.step` is listed as slow. The default is the plan's `slow_step`, or 30.
         step_timeout_s: Seconds after which a `ctx.step` is tried again. The default is the plan's `step_timeout`, or 600.
+        verify: For an effect, a function or the name of a method that looks it up when it is in doubt. That gets the call's
+            arguments, and returns `aip.Happened`, `aip.NotHappened`, or None if it does not know.
 
     Raises:
         UsageError: The name is taken, or the method is unsupported. A method must not have `*args`, `**kwargs` or positional-only
@@ -164,6 +170,7 @@ def capability(
             bool(may_repeat),
             slow_step_s or 0,
             step_timeout_s or 0,
+            verify=verify,
         )
         return guarded(method)
 
@@ -185,6 +192,7 @@ class Capability:
     # The manifest fields that offer the capability as an MCP resource or prompt; usually empty.
     offered_as: Mapping[str, Any]
     terms: Terms = PLAIN
+    verify: Verify | str | None = None
     _takes: Any = field(default=None, repr=False)
     _gives: Any = field(default=None, repr=False)
     file_parameters: tuple[str, ...] = ()  # The parameters that can hold files; set by the first `bind`.
@@ -223,6 +231,8 @@ class Capability:
             raise cannot_stream(f"{owner.__name__}.{method}: an effect cannot stream its result")
         if mark.once_per:
             _check_once_per(f"{owner.__name__}.{method}", function, kind, mark, context_parameter)
+        if mark.verify is not None:
+            check_verify(owner, name, function, mark.verify, mark.effect, context_parameter)
         once_as = mark.once_as or (
             OF_FUNCTIONS + name if mark.once_per and method.startswith(FUNCTIONS) else ""
         )
@@ -236,9 +246,8 @@ class Capability:
             slow_step_s=mark.slow_step_s,
             step_timeout_s=mark.step_timeout_s,
         )
-        return cls(
-            name, method, kind, doc, mark.cost, mark.timeout_s, context_parameter, owner, offered_as, terms
-        )
+        how = mark.cost, mark.timeout_s, context_parameter
+        return cls(name, method, kind, doc, *how, owner, offered_as, terms, mark.verify)
 
     @property
     def is_function(self) -> bool:

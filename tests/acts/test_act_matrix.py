@@ -3,6 +3,7 @@
     act_table.py      the right outcome of each cell
     act_checks.py     what each check does, on any road
     once_checks.py    the same for business keys
+    healing_checks.py the same for outages and look-ups
     act_drivers.py    how each road is used
     act_office.py     the application, in a process that the tests kill
     act_outside.py    the ledger, which is the witness
@@ -22,17 +23,33 @@ from act_checks import CHECKS, VARIANTS, Check, Unexpected, rule_for
 from act_drivers import Driver, driver_of
 from act_office import Office, opened
 from act_table import CELLS
+from healing_checks import HEALING_CHECKS, HEALING_VARIANTS
 from once_checks import ONCE_CHECKS
 from simulation.roads import ROADS
 
 from aip.errors import PlanInvalid
 
 OF_VARIANTS = {
+    ("function", "thread_goes_on"): "settles itself",
+    ("capability", "thread_goes_on"): "settles itself",
+    ("capability", "once_outage"): "waits it out",
+    ("function", "once_verified_after_intent"): "verified",
+    ("capability", "once_verified_after_intent"): "verified",
+    ("connector", "once_verified_after_act"): "verified",
     ("listed_mcp", "final_error"): "doubt",
     ("capability", "scheduled_repeat"): "uses none",
     ("function", "entered_restart"): "doubt",
     ("function", "idempotent_after_error"): "acts twice",
     ("function", "idempotent_after_loss"): "acts twice",
+}
+
+HEALING_IN_CI = {
+    ("capability", "thread_goes_on"),
+    ("capability", "verified_careless"),
+    ("connector", "verified_after_act"),
+    ("function", "verified_after_intent"),
+    ("function", "outage"),
+    ("listed_mcp", "outage"),
 }
 
 Cell = tuple[str, str]
@@ -42,7 +59,7 @@ EXPECTED = {cell: outcome for cell, outcome in (CELLS | OF_VARIANTS).items() if 
 
 
 def check_of(cell: Cell) -> Check:
-    return (CHECKS | ONCE_CHECKS | VARIANTS)[cell[1]]
+    return (CHECKS | ONCE_CHECKS | HEALING_CHECKS | VARIANTS | HEALING_VARIANTS)[cell[1]]
 
 
 def in_order() -> list[Cell]:
@@ -59,6 +76,8 @@ def is_nightly(cell: Cell) -> bool:
             ("connector", "redone_under_key"),
             ("spend", "redone_otherwise"),
         )
+    if check in HEALING_CHECKS or check in HEALING_VARIANTS:
+        return cell not in HEALING_IN_CI
     if check not in ONCE_CHECKS:
         return False
     roads = [other for other in ROADS if (other, check) in EXPECTED]
