@@ -1,4 +1,4 @@
-"""Failed and waiting work is redone from a read, and a release finds the work that its fix may finish."""
+"""Failed and waiting work is redone from a read, and a release finds the work that its fix may finish (W38)."""
 
 import json
 import sys

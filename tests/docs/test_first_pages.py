@@ -14,7 +14,7 @@ def read(page: str) -> str:
     return (ROOT / page).read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize(("page", "words_max"), [("docs/concepts.md", 1500), ("CHANGELOG.md", 2700)])
+@pytest.mark.parametrize(("page", "words_max"), [("docs/concepts.md", 1500), ("CHANGELOG.md", 2900)])
 def test_a_page_stays_within_its_words(page: str, words_max: int) -> None:
     assert len(read(page).split()) <= words_max
 

@@ -1,4 +1,4 @@
-"""A step that hangs is listed and tried again, and that repeats no effect. A step's result may be large."""
+"""A step that hangs is listed and tried again, and that repeats no effect (W37). A step's result may be large."""
 
 from __future__ import annotations
 

@@ -38,13 +38,12 @@ from ...base.formats.amounts import unit_of
 from ...base.formats.spelling import identity, normal_name
 from ...base.formats.text_file import nearest
 from ...base.ids import OWN_CODE, TOOLS_ONCE_PER
-from ...runtime.new_message import PRIORITIES
 from ..expressions.cel import ExpressionInvalid
 from ..expressions.expression import Expression
 from ..plan import AgentSpec, Isolation, Plan, Restart
 from . import vocabulary as v
 from .document import Node
-from .message_limits import MESSAGE_LIMITS, message_limits
+from .message_limits import MESSAGE_LIMITS, PRIORITY, message_limits
 from .problem import quoted
 from .reader import (
     BOOLEAN,
@@ -669,10 +668,7 @@ AGENT = map_of(
             "In a service, these limits decide when the messages for the agent start. They do not apply to "
             "direct calls, or to the turns of a chat.",
         ),
-        "priority": Key(
-            choice(PRIORITIES[::-1]),
-            "In a service, chats and other requests for the agent have this priority, unless they bring one.",
-        ),
+        "priority": PRIORITY,
         "isolation": Key(
             choice(Isolation),
             "With `cell`, many agents share one process. With `process`, each instance has its own. With "

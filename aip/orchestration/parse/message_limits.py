@@ -1,13 +1,18 @@
-"""Reads the key `message_limits` of a service's agent."""
+"""Reads the keys `message_limits` and `priority` of a service's agent."""
 
 from __future__ import annotations
 
+from ...runtime.new_message import PRIORITIES
 from ...runtime.service_limits import BY_AGENT, Limit, MessageLimits
 from . import vocabulary as v
-from .reader import Key, Section, duration, integer, map_of, text
+from .reader import Key, Section, choice, duration, integer, map_of, text
 
 STARTS_MAX = 1_000_000  # The broker remembers the time of each start in the period.
 _EXAMPLE = "write concurrency: 10, or starts: 100 with per: 1m"
+PRIORITY = Key(
+    choice(PRIORITIES[::-1]),
+    "In a service, chats and other requests for the agent have this priority, unless they bring one.",
+)
 
 
 def _keys(whose: str) -> dict[str, Key]:
