@@ -106,7 +106,8 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
         else:
             is_newer = later.is_running or not self.process
         of_try = later if is_newer else self
-        return Doubt(**fields | {"process": of_try.process, "ended_at": of_try.ended_at})
+        fields["process"], fields["ended_at"] = of_try.process, of_try.ended_at
+        return Doubt(**fields)
 
     def followed(self, ended_at: float, asks_because: str) -> Doubt:
         """Return the doubt after `Doubts.follow_doubt`. `ended_at` is 0 unless its try is now known to have ended."""
