@@ -22,6 +22,7 @@ from aip.storage import stores
 from aip.storage.at_rest import read_file, write_file
 from aip.storage.settings import Home
 
+from .old_releases import OldRelease
 from .pool import PoolSpec
 
 if TYPE_CHECKING:
@@ -127,6 +128,9 @@ class RunSpec(msgspec.Struct, frozen=True):
     release: str = ""  # The id of the application's release that has deployed this service.
     # The times of the first and of the latest change of a service's code. Work that has diverged between them is tried again.
     changed_s: tuple[float, float] | None = None
+    # The earlier releases on which some messages finish. In a submitted update, this is the release that it replaces.
+    old_releases: tuple[OldRelease, ...] = ()
+    state_shapes: dict[str, str] = {}  # As in `OldRelease`. They are known only if an update has needed them.
     rules: bytes | msgspec.UnsetType = msgspec.UNSET  # The encoded `PlanRules`, if the plan has any.
     # The runs, messages and schedule firings that caused this run, the most direct cause first.
     causes: tuple[str, ...] = ()

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from aip.base.ids import served_parts
 from aip.migrations.agent_keys import former_addresses
 from aip.migrations.stored_code import has_v1_code
 from aip.orchestration.machine.run_lifecycle import BY_KILL_ORDER, ENDED
@@ -9,6 +14,7 @@ from aip.orchestration.stored_runs import last_view
 from aip.runtime.addresses import Service
 from aip.storage.settings import Home
 
+from .old_releases import OldRelease, in_force
 from .pool import service_pool_name
 from .run_spec import Addresses, RunSpec
 
@@ -24,7 +30,7 @@ def service_of(spec: RunSpec) -> Service:
         own = map(Addresses(spec, plan).of, keyed)
         addresses = tuple(address for agent in own for address in (agent, *former_addresses(agent)))
     pool = service_pool_name(spec.project, spec.plan)
-    return Service(
+    service = Service(
         spec.plan,
         types,
         spec.run,
@@ -33,6 +39,18 @@ def service_of(spec: RunSpec) -> Service:
         limits=spec.message_limits,
         awaits_update=has_v1_code(spec),
     )
+    return with_old_work(service, in_force(spec))
+
+
+def with_old_work(service: Service, releases: Sequence[OldRelease]) -> Service:
+    old_work: dict[str, dict[str, str]] = {}
+    unlike: dict[str, tuple[str, ...]] = {}
+    for old in releases:
+        others = tuple(kind for kind, is_alike in old.later.items() if not is_alike)
+        unlike |= {kind: others for pool in old.pools for kind in pool.types}
+        for message, key in ((message, key) for message, keys in old.work.items() for key in keys):
+            old_work.setdefault(key, {}).setdefault(message, old.types[served_parts(f"/{key}")[1]])
+    return replace(service, old_work=old_work, unlike=unlike)
 
 
 def rests_paused(home: Home, run: str) -> bool:

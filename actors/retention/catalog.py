@@ -241,13 +241,16 @@ def _open_entry(run: str, spec: RunSpec) -> Entry:
 
 
 def code_of(spec: RunSpec, watched_since_s: float = math.inf) -> Iterator[str]:
-    """Yield the types and bundle digests that a run uses, including those of its sub-plans.
+    """Yield the types and bundle digests that a run uses, including those of its sub-plans and old releases.
 
     A service that was updated after `watched_since_s` may still be rolled back, so its previous version counts as used too.
     """
-    for use in spec.pools:
-        yield from use.spec.types
-        yield from bundles_of(use.spec)
+    for pool in (
+        *(use.spec for use in spec.pools),
+        *(pool for old in spec.old_releases for pool in old.pools),
+    ):
+        yield from pool.types
+        yield from bundles_of(pool)
     for inner in spec.plans.values():
         yield from code_of(inner)
     if spec.on_trial is not None and (spec.on_trial.failing or spec.on_trial.since_s >= watched_since_s):

@@ -282,6 +282,7 @@ class Orchestrator(Process):
         self.task(self.backups.keep())
         self.task(self.backups.keep_measuring())
         self.task(self.updates.watch.keep())
+        self.task(self.updates.old_releases.keep())
         self.task(self.quotas.ledger.keep())
         self.task(self.quotas.ledger.keep_logging())
         self.task(self.retention.keep())

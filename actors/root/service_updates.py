@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Container
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -29,11 +29,13 @@ from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import RunClient
 from ..clients.shard import ShardClient
 from ..ipc.request import handles
+from ..records.old_releases import OldRelease
 from ..records.pool import INSTALL_S
-from ..records.run_spec import OnTrial, PoolUse, Rollback, RunSpec, read_spec, write_spec
+from ..records.run_spec import OnTrial, Rollback, RunSpec, read_spec, write_spec
 from ..runs.service import service_pool
 from ..runs.service_update import edited_tool_servers, keyed_successions, updated
 from .admission import Runs
+from .old_releases import OldReleases
 from .pools import Pools, refuse_in_lockdown
 from .preflight import in_environment, try_agents
 from .project_quotas import ProjectQuotas
@@ -55,6 +57,7 @@ class ServiceUpdates:
 
     def __post_init__(self) -> None:
         self.watch = UpdateWatch(self.process, self.pools, self._roll_back, self._report, self._log)
+        self.old_releases = OldReleases(self.process, self.pools, self._one_at_a_time)
         self._logs = RunLogs(self.process.site.home.runs, self.process.clock)
 
     @handles(OrchestratorClient.inspect)
@@ -88,7 +91,8 @@ class ServiceUpdates:
             raise UsageError(
                 "an update takes no idempotency key", hint="leave it out: an update is safe to repeat"
             )
-        async with self._one_at_a_time(service):
+        left, spec = spec.old_releases, msgspec.structs.replace(spec, old_releases=())
+        async with self._one_at_a_time(service.spec.pool):
             await self.runs.wait_for_names(spec)
             run = self.pools.run_of(service.spec)
             if not run:
@@ -107,7 +111,7 @@ class ServiceUpdates:
             if preflight:
                 await self._try_agents(spec, run)
             fresh = updated(known, spec)
-            await self._replace(known, fresh, is_bound, INSTALL_S if preflight else CELLS_S, is_watched)
+            await self._replace(known, fresh, is_bound, INSTALL_S if preflight else CELLS_S, is_watched, left)
             return run
 
     def _refuse_if_embedded(self) -> None:
@@ -117,11 +121,17 @@ class ServiceUpdates:
                 hint="deploy the application itself, or run the platform on Ray with `aip up`",
             )
 
-    def _one_at_a_time(self, service: PoolUse) -> asyncio.Lock:
-        return self.runs.accepting.setdefault(f"update {service.spec.pool}", asyncio.Lock())
+    def _one_at_a_time(self, pool: str) -> asyncio.Lock:
+        return self.runs.accepting.setdefault(f"update {pool}", asyncio.Lock())
 
     async def _replace(
-        self, known: RunSpec, fresh: RunSpec, is_bound: bool, within_s: float, is_watched: bool
+        self,
+        known: RunSpec,
+        fresh: RunSpec,
+        is_bound: bool,
+        within_s: float,
+        is_watched: bool,
+        left: Sequence[OldRelease] = (),
     ) -> None:
         run, service, current = fresh.run, service_pool(fresh), known
         assert service is not None
@@ -141,6 +151,7 @@ class ServiceUpdates:
             elif fresh.rollback and fresh.rollback != known.rollback:
                 rollback = msgspec.structs.replace(fresh.rollback, at_s=self.process.clock())
                 fresh = msgspec.structs.replace(fresh, rollback=rollback)
+            fresh = await self.old_releases.before_switch(known, fresh, left)
             await self._switch(known, fresh, is_bound)
             current = fresh
         finally:
@@ -158,7 +169,7 @@ class ServiceUpdates:
         """Exclude other updates, and yield the stored specification, or None if a person has updated the service meanwhile."""
         service = service_pool(watched)
         assert service is not None
-        async with self._one_at_a_time(service):
+        async with self._one_at_a_time(service.spec.pool):
             known = await asyncio.to_thread(read_spec, self.process.site.home, watched.run)
             is_same = known.on_trial is not None and known.on_trial == watched.on_trial
             if not is_same:
@@ -294,7 +305,8 @@ class ServiceUpdates:
                 raise
             await self.pools.declare_service(service)
         detail = {"by": fresh.updated_by, "from": known.types, "to": fresh.types}
-        self.process.feed.note("run.updated", run, detail)
+        finishing = {old.bundle: len(old.work) for old in fresh.old_releases}
+        self.process.feed.note("run.updated", run, {**detail, "old_work": finishing} if finishing else detail)
         if fresh.rollback and fresh.rollback != known.rollback:
             self.process.feed.note("run.rolled_back", run, msgspec.structs.asdict(fresh.rollback))
             self._log(run, fresh.rollback.agent, f"the update was rolled back: {fresh.rollback}")

@@ -78,6 +78,7 @@ from .abandoned_calls import AbandonedCalls
 from .begun_calls import BegunCalls
 from .canary_watch import TrialWatch
 from .doubts import ShardDoubts
+from .old_work import OldWork
 from .service_states import ServiceStates
 from .step_store import StepStore
 from .twins import ShardTwins
@@ -125,6 +126,7 @@ class CheckpointShard(Process):
         self._doubts = ShardDoubts(
             self, self._table, self._keep, self._journal.durable, self._members, state.intents
         )
+        self._old_work = OldWork(self._table)
         self._twins = ShardTwins(
             self, self._table, self._keep, self._journal.durable, self._members, self._retire_each
         )
@@ -178,10 +180,14 @@ class CheckpointShard(Process):
     async def _activate(self, activations: list[Activation], /) -> list[Activated]:
         answers: list[Activated] = []
         await self._has_names.wait()
+        members = await self._old_work.membership((agent for agent, *_ in activations), self._members)
         for agent, cell, epoch, force in activations:
             _only(agent, cell)
             if former := former_agent(self._table, agent):
                 answers.append(Activated(successor=former))
+                continue
+            if decided := self._old_work.decide(agent, cell, epoch, force, members, time.monotonic()):
+                answers.append(self._take_turns(agent, *decided))
                 continue
             self._keep(decide_respelling(self._table, agent))
             if may_have_twins(self._table, agent) and (
@@ -198,6 +204,15 @@ class CheckpointShard(Process):
         if self.replicas is not None:
             await self._journal.durable()
         return answers
+
+    def _take_turns(self, agent: str, answer: Activated, record: Record | None) -> Activated:
+        """Carry out a decision on old work, and have the release stopped whose turn it is not."""
+        self._keep(record)
+        if answer.incarnation:
+            self._outdated.set()
+        elif answer.predecessor not in ("", agent):
+            self.task(self._twins.stop(answer.predecessor, answer.held_by))
+        return answer
 
     @handles(ShardClient.for_agents)
     async def _for_agents(self, requests: list[AnyHolderRequest], /) -> list[HolderAnswer]:

@@ -51,7 +51,7 @@ class ShardTwins:
 
     def _stopping_holder(self, decided: Activated | None) -> Activated | None:
         if decided is not None and decided.predecessor:
-            self._shard.task(self._stop(decided.predecessor, decided.held_by))
+            self._shard.task(self.stop(decided.predecessor, decided.held_by))
         return decided
 
     def before_forgetting(self, runs: Sequence[str]) -> None:
@@ -73,7 +73,8 @@ class ShardTwins:
         detail = {"twins": record.twins, "state": record.kept or twins.OWN, **more}
         self._shard.feed.note("agent.took_over", record.agent, detail)
 
-    async def _stop(self, twin: str, cell: str) -> None:
+    async def stop(self, twin: str, cell: str) -> None:
+        """Stop an agent in `cell`, for whose record another one waits."""
         # The agent's cell asks again in a moment, which repeats this request.
         with contextlib.suppress(AIPError, NotSent, CellLost):
             if self._table.holder(twin) == cell:

@@ -9,7 +9,9 @@ from typing import NamedTuple
 
 import click
 
+from aip.actors.records.old_releases import in_force
 from aip.actors.records.running import find
+from aip.actors.records.unfinished import unfinished_runs
 
 from ..client.database import DatabaseClient
 from ..client.local import connect
@@ -46,6 +48,13 @@ _COLUMNS = (
     Column("WORKER", lambda row: row["worker"] + " (holder)" * row["is_holder"]),
     Column("STARTED", lambda row: text.moment(row["started_at_s"]) if row["started_at_s"] else ""),
     Column("FOLDER", lambda row: row["folder"]),
+)
+MESSAGES_SHOWN = 3
+_OLD_COLUMNS = (
+    *_COLUMNS[:2],
+    Column("PLAN", lambda row: row["plan"]),
+    Column("REPLACED", lambda row: text.moment(row["replaced_at_s"])),
+    Column("KEPT BY", lambda row: _named(row["messages"])),
 )
 
 
@@ -99,6 +108,29 @@ class _Seen(NamedTuple):
             "folder": about.folder,
             "environment": about.environment,
         }
+
+
+def _old_releases(session: Session) -> list[Json]:
+    """Return a row for each release on which a service's old work finishes."""
+    return [
+        {
+            "release": old.bundle,
+            "plan": spec.plan,
+            "project": spec.project,
+            "run": spec.run,
+            "state": "finishing",
+            "is_pinned": False,
+            "replaced_at_s": old.replaced_s,
+            "messages": sorted(old.work),
+        }
+        for spec in unfinished_runs(session.home)
+        for old in reversed(in_force(spec))
+    ]
+
+
+def _named(messages: Sequence[str]) -> str:
+    more = f" and {len(messages) - MESSAGES_SHOWN:,} more" * (len(messages) > MESSAGES_SHOWN)
+    return ", ".join(messages[:MESSAGES_SHOWN]) + more or "turns from before the update"
 
 
 def _set_pins(session: Session, pins: Sequence[Entry]) -> None:
@@ -167,10 +199,16 @@ def environment(session: Session, name: str | None) -> None:
     """,
 )
 def list_releases(session: Session) -> None:
-    """List the releases of the application that embeds the platform, with their workers and the holder."""
-    show_rows(
-        session, _Seen.now(session).rows(), _COLUMNS, nothing="no application has embedded this platform"
-    )
+    """List the releases of the application that embeds the platform, with their workers and the holder.
+
+    On Ray, list the old releases that `aip submit --update --finish-old` has kept, with the messages that still need each.
+    """
+    if old := _old_releases(session):
+        show_rows(session, old, _OLD_COLUMNS, nothing="")
+        session.say("a release goes when its messages have ended: see `aip messages show ID`")
+        return
+    nothing = "no application has embedded this platform, and no work finishes on an old release"
+    show_rows(session, _Seen.now(session).rows(), _COLUMNS, nothing=nothing)
 
 
 @deployment.command("pin", examples="aip deployment pin 3f9a1c07")

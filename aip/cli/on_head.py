@@ -148,7 +148,7 @@ def submit(session: Session, submission: dict[str, Any]) -> None:
             idempotency_key=submission["idempotency_key"],
             by=submission["by"],
             rank_by=submission["rank_by"],
-            **{name: True for name in ("update", "force") if submission.get(name)},
+            **{name: True for name in ("update", "force", "finish_old") if submission.get(name)},
         )
         if submission["detach"]:
             send({"run": run_id})

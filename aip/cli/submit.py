@@ -54,6 +54,7 @@ CHAOS_POLL_S = 0.05
     aip submit plan.yaml -i topic=bees -i sources=5
     aip submit plan.yaml --detach -o json
     aip submit desk.yaml --update
+    aip submit desk.yaml --update --finish-old
     aip submit desk.yaml --update --rehearsal last --max actions=3
     aip submit plan.yaml --address http://head.example.com:8265 --files report
     """,
@@ -68,6 +69,11 @@ CHAOS_POLL_S = 0.05
 )
 @click.option(
     "--force", is_flag=True, help="Go on although stored work, states, keys or sums do not fit this code."
+)
+@click.option(
+    "--finish-old",
+    is_flag=True,
+    help="With --update on Ray, let begun messages that do not fit this code finish on the code that runs now.",
 )
 @click.option("--rehearsal", type=RUN, help="Update only if this rehearsal tried these files, and passes.")
 @threshold_options
@@ -119,6 +125,7 @@ def submit(
     chaos: int | None,
     rehearsal: RunAddress | None = None,
     force: bool = False,
+    finish_old: bool = False,
     **thresholds: Any,
 ) -> None:
     """Run a plan and follow it.
@@ -143,6 +150,8 @@ def submit(
             "--files and --chaos need a followed run, but --update is for a service, whose run is not followed",
             hint="leave out --files and --chaos",
         )
+    if finish_old and not update:
+        raise UsageError("--finish-old is an option of an update", hint="add --update")
     if chaos is not None and (detach or address):
         raise UsageError(
             "--chaos needs a run that is followed on this machine", hint="leave out --detach and --address"
@@ -168,7 +177,8 @@ def submit(
     # Leave out inputs that are None, so that the platform applies their defaults.
     values = {name: value for name, value in resolved.items() if value is not None}
     options: dict[str, Any] = {"idempotency_key": idempotency_key, "by": person(), "rank_by": rank_by}
-    options |= {name: True for name, is_set in (("update", update), ("force", force)) if is_set}
+    flags = {"update": update, "force": force, "finish_old": finish_old}
+    options |= {name: True for name, is_set in flags.items() if is_set}
     if address:
         from ..client.deployment.copy_warnings import warn_of_upload
         from ..client.deployment.environment import refuse_local_files

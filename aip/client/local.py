@@ -461,7 +461,15 @@ class Platform(LocalConnection, PlatformAPI):
         return self.submit_spec(rehearsal_of(self.home, spec, options))
 
     def _submit(
-        self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool, force: bool
+        self,
+        plan_path: Path,
+        inputs: Json,
+        key: str,
+        by: str,
+        rank_by: str,
+        update: bool,
+        force: bool,
+        finish_old: bool,
     ) -> str:
         from aip.actors.records.run_spec import for_named_person
 
@@ -473,18 +481,24 @@ class Platform(LocalConnection, PlatformAPI):
         warn(*data_warnings(self.home, spec))
         with removed_if_refused(self.home, spec.bundle):
             if update:
-                return self.submit_spec(spec, update=True, force=force)
+                return self.submit_spec(spec, update=True, force=force, finish_old=finish_old)
             return first_run(self.home, spec, self.submit_spec(spec, force=force))
 
     def submit_spec(
-        self, spec: RunSpec, *, update: bool = False, of_others: bool = True, force: bool = False
+        self,
+        spec: RunSpec,
+        *,
+        update: bool = False,
+        of_others: bool = True,
+        force: bool = False,
+        finish_old: bool = False,
     ) -> str:
         """Submit a prepared run, and return its id.
 
         With `update`, the run replaces a running service. If `of_others` is false, both must have the same submitter.
         """
-        if update and self.watches_updates:
-            self._check_update(spec, force)
+        if update and (self.watches_updates or finish_old):
+            spec = self._check_update(spec, force, finish_old)
         elif (
             not (update or spec.rehearsal)
             and spec.serves
@@ -508,11 +522,12 @@ class Platform(LocalConnection, PlatformAPI):
             self.orchestrator.update(spec, self.is_bound, of_others, is_watched=self.watches_updates)
         )
 
-    def _check_update(self, spec: RunSpec, force: bool) -> None:
-        from .deployment.update_check import check_release, runs_of
+    def _check_update(self, spec: RunSpec, force: bool, finish_old: bool) -> RunSpec:
+        from .deployment.update_check import checked_update
 
-        subject = "the update is refused, since it"
-        warn(*check_release(self.home, spec, runs_of(self.home, spec), subject, force=force).warnings)
+        spec, warnings = checked_update(self.home, spec, force, finish_old)
+        warn(*warnings)
+        return spec
 
     @per_start
     def _runs(self) -> LiveRuns:

@@ -350,10 +350,18 @@ class RemotePlatform(PlatformAPI):
     # Runs -----------------------------------------------------------------------------------------------------------
 
     def _submit(
-        self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool, force: bool
+        self,
+        plan_path: Path,
+        inputs: Json,
+        key: str,
+        by: str,
+        rank_by: str,
+        update: bool,
+        force: bool,
+        finish_old: bool,
     ) -> str:
         body = {**_with_folder(plan_path, inputs), "rank_by": rank_by, **({"update": True} if update else {})}
-        body |= {"force": True} if force else {}
+        body |= {name: True for name, is_set in (("force", force), ("finish_old", finish_old)) if is_set}
         key = key or ("" if update else secrets.token_hex(16))  # An update needs no idempotency key.
         headers = {"Idempotency-Key": key} if key else {}
         answer = self._post("/runs", body, again=True, timeout=SUBMIT, headers=headers)

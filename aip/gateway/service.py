@@ -55,7 +55,7 @@ from ..client.deployment.keyed_agents import continue_keyed_agents
 from ..client.deployment.project_use import StoredBytes
 from ..client.deployment.upload import Upload
 from ..compute.bundle import removed_if_refused
-from ..errors import AIPError, BulkheadFull, NotFound, PlatformUnavailable
+from ..errors import AIPError, BulkheadFull, NotFound, PlatformUnavailable, UsageError
 from ..governance.audit.entry import batch_by
 from ..governance.kill import Fence
 from ..governance.projects import Project, ProjectStore, QuotaExceeded, Role
@@ -491,22 +491,30 @@ class Service:
 
         return await self.in_thread(work)
 
-    async def submit(self, caller: Caller, spec: RunSpec, *, update: bool, force: bool = False) -> str:
+    async def submit(
+        self, caller: Caller, spec: RunSpec, *, update: bool, force: bool = False, finish_old: bool = False
+    ) -> str:
         """Submit a run or update a service, and return the run's id. Raises `KeyReused`."""
+        if finish_old and not update:
+            raise UsageError("`finish_old` is an option of an update", hint="set `update` too")
         # This update may install packages, which outlasts the platform client's timeout. So call the orchestrator directly.
         if update and caller.deploys:
             await self.check_stored(caller)
-            await self.in_thread(self.platform._check_update, spec, force)
+            spec = await self.in_thread(self.platform._check_update, spec, force, finish_old)
             await self.in_thread(
                 partial(continue_keyed_agents, self.platform, spec, force=force, is_update=True)
             )
             return await self.cell.orchestrator.update.within(INSTALL_S)(spec, True, preflight=True)
-        return await self.in_thread(self._update if update else self._submit, caller, spec, force)
+        if update:
+            return await self.in_thread(self._update, caller, spec, force, finish_old)
+        return await self.in_thread(self._submit, caller, spec, force)
 
-    def _update(self, caller: Caller, spec: RunSpec, force: bool) -> str:
+    def _update(self, caller: Caller, spec: RunSpec, force: bool, finish_old: bool) -> str:
         """Update a service. Only an admin may update another person's service, because the new code can read the old state."""
         self._check_stored(caller)
-        return self.platform.submit_spec(spec, update=True, of_others=caller.role >= Role.ADMIN, force=force)
+        return self.platform.submit_spec(
+            spec, update=True, of_others=caller.role >= Role.ADMIN, force=force, finish_old=finish_old
+        )
 
     def _submit(self, caller: Caller, spec: RunSpec, force: bool) -> str:
         try:

@@ -19,6 +19,9 @@ A plan with tasks is no service. Its short addresses mean agents that belong to 
 An own address names a version of the code, and may be stored for longer than that code exists. `Cell.current` turns it into the
 address under the version that runs the agent now.
 
+After an update, a message may finish on its old release (`actors/records/old_releases.py`). Its calls then go to the agent's own
+address under that release, and all other calls to the present one, whichever of the two they name.
+
 This module is pure. The orchestrator publishes the running services with the list of cells.
 """
 
@@ -44,6 +47,7 @@ from ..base.ids import (
     well_known,
 )
 from ..errors import UsageError
+from .envelope import Envelope, Kind
 from .service_limits import MessageLimits
 
 
@@ -65,6 +69,15 @@ class Service(msgspec.Struct, frozen=True):
     is_paused: bool = False  # A person has paused the service.
     limits: dict[str, MessageLimits] = {}  # The limits on messages, by the name of each agent that has some.
     awaits_update: bool = False  # An earlier release has deployed code that must not run (`aip/migrations`).
+    # The type on which each old message finishes, by the key in its agent's own address and by the message's id.
+    old_work: dict[str, dict[str, str]] = {}
+    # For each type of an old release, the later types whose states it cannot use.
+    unlike: dict[str, tuple[str, ...]] = {}
+
+    def finishes_on(self, address: str) -> bool:
+        """Return whether an own address is that of an old release, on which a message finishes."""
+        kind, _, key = address.partition("/")
+        return kind in self.old_work.get(key, {}).values() and kind != self.types.get(name_in_plan(address))
 
     def own_address(self, name: str, key: str) -> str:
         """Return the address under which the agent runs. Raises `UsageError` if `key` is too long."""
@@ -105,6 +118,7 @@ class AddressBook:
         self._membership = membership
         self.services = membership.services
         self._by_run = {service.run: service for service in membership.services}
+        self._old_work = {key: work for service in self.services for key, work in service.old_work.items()}
 
     def service_of(self, agent: str) -> Service | None:
         """Return the service to which an agent belongs. In a test, all agents belong to the plan."""
@@ -162,6 +176,31 @@ class AddressBook:
     def _replaced(self) -> frozenset[str]:
         served = {kind for service in self.services for kind in service.types.values()}
         return frozenset().union(*self._membership.predecessors.values()) - served
+
+    # Old work
+
+    def has_old_work(self, address: str) -> bool:
+        """Return whether two releases take turns at the agent with this own address."""
+        return bool(self._old_work) and address.partition("/")[2] in self._old_work
+
+    def finishes_on(self, address: str) -> bool:
+        return self.has_old_work(address) and any(service.finishes_on(address) for service in self.services)
+
+    def release_for(self, envelope: Envelope, is_finishing: bool = False) -> str:
+        """Return the recipient's address under the release that is to handle `envelope`, or "" if the envelope has that.
+
+        `is_finishing` says that the recipient was started for old work, which may have ended since.
+        """
+        if not (is_finishing or self.has_old_work(envelope.recipient)):
+            return ""
+        (given, _, key), (run, name, _) = envelope.recipient.partition("/"), served_parts(envelope.recipient)
+        old, kind = self._old_work.get(key, {}), None
+        # Only a call of the service's run has its present rules. A tell is never repeated, and so is always new.
+        if envelope.run == run and envelope.kind != Kind.TELL:
+            kind = old.get(dict(envelope.labels).get("message", ""))
+        if kind is None and (is_finishing or given in old.values()) and run in self._by_run:
+            kind = self._by_run[run].types.get(name)
+        return "" if kind in (None, given) else f"{kind}/{key}"
 
     # Twins
 

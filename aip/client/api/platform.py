@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self, cast
 
-from ...errors import AIPError, InputNeeded
+from ...errors import AIPError, InputNeeded, UsageError
 from ...storage.settings import DatabaseSettings
 from ..interface import CallRequest, Json, OnQuestion, RunStreams, questions_for, whoami
 from ..typed_results import check_sent, converter, outputs_of
@@ -79,6 +79,7 @@ class Transport(RunStreams, Protocol):
         rank_by: str = "measured",
         update: bool = False,
         force: bool = False,
+        finish_old: bool = False,
     ) -> str:
         """Check a plan, ship its code and start it. Returns the run's id.
 
@@ -91,6 +92,7 @@ class Transport(RunStreams, Protocol):
             rank_by: Tasks on the longest path start first. `measured` sums a path's earlier durations; `hops` counts its tasks.
             update: Update a running service to this plan and code. The service keeps its state.
             force: Go on although stored work, states, keys or sums do not fit this code.
+            finish_old: In an update on Ray, let begun messages that do not fit this code finish on the code that runs now.
 
         Raises:
             PlanInvalid: The plan has mistakes, which `details["problems"]` lists.
@@ -99,10 +101,20 @@ class Transport(RunStreams, Protocol):
             KeyReused: The idempotency key belongs to a different submission.
         """
         check_sent(inputs)
-        return self._submit(Path(plan_path), inputs, idempotency_key, by, rank_by, update, force)
+        if finish_old and not update:
+            raise UsageError("`finish_old` is an option of an update", hint="pass update=True too")
+        return self._submit(Path(plan_path), inputs, idempotency_key, by, rank_by, update, force, finish_old)
 
     def _submit(
-        self, plan_path: Path, inputs: Json, key: str, by: str, rank_by: str, update: bool, force: bool
+        self,
+        plan_path: Path,
+        inputs: Json,
+        key: str,
+        by: str,
+        rank_by: str,
+        update: bool,
+        force: bool,
+        finish_old: bool,
     ) -> str: ...
 
     def rehearse(

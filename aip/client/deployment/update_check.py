@@ -12,6 +12,8 @@ The *playback* runs each version of the code in a process of its own (`cli/run/r
 with the running code. If it fails there too, the cause may be the playback, which has no network and gets no answers from other
 agents. The check then cannot tell, as when its time runs out, and refuses too. A person may *force* a refused release.
 
+With `--finish-old`, the messages among this work stay on the running release instead (`old_work.py`), and later checks skip them.
+
 If this AIP cannot run the service's code, the update is its only cure, so a failed replay is only a warning. Work that was held
 at the upgrade of AIP is not replayed, since a person decides on it. An embedded start only logs the findings.
 """
@@ -32,10 +34,12 @@ import msgspec
 
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec
+from aip.actors.records.running import find
 from aip.actors.records.unfinished import unfinished_runs
 
 from ...base.ids import OWN_CODE, is_standing, plain_type, project_of, type_of
 from ...compute.inspection import environment
+from ...errors import UsageError
 from ...migrations.plans import stored_plan
 from ...migrations.stored_code import has_v1_code
 from ...migrations.versions import API_VERSION
@@ -45,6 +49,7 @@ from ...runtime import codec
 from ...runtime.guard.restore_record import last_upgrade
 from ...runtime.transcripts.transcript import StepsDiverged
 from ...storage.settings import Home
+from .old_work import OldWork
 from .orphans import Finding, Orphans
 
 PROGRAM = "aip.cli.run.replay.waiting"
@@ -63,6 +68,9 @@ class Request(msgspec.Struct, frozen=True):
     works: list[str]
     folder: str  # The folder of the new code.
     states: dict[str, list[str]] = {}  # The agents whose states are to be loaded, by their name in the plan.
+    shapes: list[
+        str
+    ] = []  # The agents whose verdicts are to have the shape of their `State` as their message.
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -90,13 +98,19 @@ def check_release(
     *,
     force: bool = False,
     stop: threading.Event | None = None,
+    old_work: OldWork | None = None,
 ) -> Checked:
     """Check the release `new`, which gives its code to the work of `running`, until `stop` is set.
 
     Raises `StepsDiverged`, whose message begins with `subject`. With `force`, the findings are warnings instead.
     """
     replaced = next((run for run in running if run.serves or not run.run), None)
-    orphans, playback = Orphans(home, new, replaced), _Playback(home, new, stop or threading.Event())
+    if old_work is None and replaced and replaced.old_releases:
+        old_work = OldWork(home, replaced, new, finish_old=False)
+    orphans, playback = (
+        Orphans(home, new, replaced),
+        _Playback(home, new, stop or threading.Event(), old_work),
+    )
     for types in {tuple(run.types.items()) for run in running}:
         playback.replay([run for run in running if run.types == dict(types)])
     playback.load(orphans.states)
@@ -110,6 +124,33 @@ def check_release(
         )
     warnings = [*playback.warnings, *(f"the forced release {finding}" for finding in findings)]
     return Checked(len(playback.works), [*warnings, *(kind_warnings(replaced, new) if replaced else ())])
+
+
+def checked_update(home: Home, new: RunSpec, force: bool, finish_old: bool) -> tuple[RunSpec, list[str]]:
+    """Check the update of a service. Return it with the work that it leaves on the running release, and the warnings."""
+    if finish_old and (record := find(home)) and record.is_embedded:
+        raise UsageError(
+            "old work cannot finish on its release here: this platform runs inside an application, which has only its own code",
+            hint='keep the old code with `ctx.patched("NAME")`, or run the platform on Ray with `aip up`',
+        )
+    running = runs_of(home, new)
+    old_work = OldWork(home, running[0], new, finish_old and not has_v1_code(running[0])) if running else None
+    subject = "the update is refused, since it"
+    warnings = check_release(home, new, running, subject, force=force, old_work=old_work).warnings
+
+    def shapes_of(spec: RunSpec) -> dict[str, str]:
+        names = [name for name in spec.serves if spec.types[name] in _own_types(spec)]
+        request = Request(str(home.root), spec, spec, [], new.code_from, shapes=names)
+        return {name: found.message for name, found in _played(request, threading.Event()).items()}
+
+    update, notes = old_work.update(shapes_of) if old_work else (new, [])
+    return update, [*warnings, *notes]
+
+
+def _own_types(spec: RunSpec) -> set[str]:
+    """Return the types whose classes a playback may import. Sandboxed code is not trusted outside its sandbox."""
+    pools = (use.spec for use in spec.pools if not use.spec.is_sandboxed)
+    return {kind for pool in pools for kind, entry in pool.types.items() if not entry.startswith(OWN_CODE)}
 
 
 def _lost_endings(new: RunSpec, running: Sequence[RunSpec]) -> list[Finding]:
@@ -133,8 +174,8 @@ def _lost_endings(new: RunSpec, running: Sequence[RunSpec]) -> list[Finding]:
 class _Playback:
     """Tries the stored work and states with the code of `new`, and collects the verdicts."""
 
-    def __init__(self, home: Home, new: RunSpec, stop: threading.Event) -> None:
-        self._home, self._new, self._stop = home, new, stop
+    def __init__(self, home: Home, new: RunSpec, stop: threading.Event, old_work: OldWork | None) -> None:
+        self._home, self._new, self._stop, self._old_work = home, new, stop, old_work
         self.works: dict[str, str] = {}  # The `AGENT.CAPABILITY` of each waiting transcript, by its id.
         self.stopped: list[Verdict] = []
         self.warnings: list[str] = []
@@ -144,15 +185,31 @@ class _Playback:
     def replay(self, runs: Sequence[RunSpec]) -> None:
         """Replay the waiting work of runs that have the same code."""
         old, (works, is_complete) = runs[0], _waiting(self._home, runs)
+        is_all_new = self._old_work is None or not (self._old_work.earlier or self._old_work.is_asked)
+        logs = (
+            {} if is_all_new else dict(zip(works, map(transcript_reader(self._home).log, works), strict=True))
+        )
+        begun = {id: log.work for id, log in logs.items() if log}
+        if self._old_work:
+            works = {
+                id: name for id, name in works.items() if not (id in begun and self._old_work.has(begun[id]))
+            }
         self.works |= works
         new = self._played(old, self._new, list(works))
         failed = [verdict.work for verdict in new.values() if verdict.code]
         before = self._played(old, old, [] if has_v1_code(old) else failed)
-        self.stopped += [new[id] for id in failed if id in before and not before[id].code]
         verdicts = (new.get(id) or Verdict(id, message=NOT_PLAYED) for id in works)
-        unknown = [
-            self._line(verdict) for verdict in verdicts if verdict.message and verdict not in self.stopped
-        ]
+        unknown = []
+        for verdict in (verdict for verdict in verdicts if verdict.message or verdict.code):
+            id = verdict.work
+            if (why := self._old_work.take(begun[id]) if self._old_work and id in begun else "") is None:
+                continue
+            more = f"; it cannot finish on the old release, since {why}" if why else ""
+            explained = msgspec.structs.replace(verdict, message=verdict.message + more)
+            if id in before and not before[id].code:
+                self.stopped.append(explained)
+            else:
+                unknown.append(self._line(explained))
         unknown += [] if is_complete else [f"only the latest transcripts were searched in {SEARCH_S_MAX:g} s"]
         if has_v1_code(old):
             self.warnings += (
@@ -162,9 +219,8 @@ class _Playback:
             self._unknown += unknown
 
     def load(self, states: Mapping[str, list[str]]) -> None:
-        """Load the states of the agents that get new code. Sandboxed code is not trusted outside its sandbox."""
-        types, pools = self._new.types, (use.spec for use in self._new.pools if not use.spec.is_sandboxed)
-        own = {kind for pool in pools for kind, entry in pool.types.items() if not entry.startswith(OWN_CODE)}
+        """Load the states of the agents that get new code."""
+        types, own = self._new.types, _own_types(self._new)
         moving = {
             name: older
             for name, agents in states.items()
@@ -180,6 +236,7 @@ class _Playback:
             f"would stop work that waits ({len(self.stopped)} of {len(self.works)})",
             [self._line(verdict) for verdict in self.stopped],
             'keep the old code for that work in the `else` of `if await ctx.patched("NAME")`; '
+            "or, for a service on Ray, add --finish-old to `aip submit --update`; "
             "or let this work end first, or cancel it: `aip transcript list --state waiting`",
         )
         misfits = Finding(

@@ -53,6 +53,8 @@ class RunBody(PlanBody):
     # Whether to update the plan's running service with this plan and code. The service keeps its state.
     update: bool = False
     force: bool = False  # Whether to go on although stored work, states, keys or sums do not fit this code.
+    # Whether an update on Ray lets begun messages that do not fit this code finish on the code that runs now.
+    finish_old: bool = False
 
 
 async def run_of(request: Request) -> str:
@@ -76,7 +78,9 @@ async def submit(request: Request) -> Response:
         caller, body.plan.encode(), body.file, body.inputs, body.bundle, key, body.rank_by
     )
     with removed_if_refused(service.home, spec.bundle):
-        run = await service.submit(caller, spec, update=body.update, force=body.force)
+        run = await service.submit(
+            caller, spec, update=body.update, force=body.force, finish_old=body.finish_old
+        )
     warnings = [
         *data_warnings(service.home, spec),
         *await asyncio.to_thread(admission_warnings, service.home, run),

@@ -56,7 +56,7 @@ EVENTS = {
     "rule": "logged sums",
     "run": """agents_forgotten cancel decide ended evidence_lost history_unreadable not_started pause
         recoded refused release removed resolve resolved resume retry rollback_waits rolled_back
-        tasks_added update_failing updated""",
+        old_release_ended tasks_added update_failing updated""",
     "schedule": "not_started paused removed resumed started trouble",
     "secret": "removed set",
     "service": "forgetting_void forgotten",

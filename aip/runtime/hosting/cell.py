@@ -232,7 +232,11 @@ class Cell:
 
     def needs_successor(self, address: str) -> bool:
         """Return whether `current` may change an address. While the older code has a cell, that cell passes messages on."""
-        return self.locator.locate(address) is None and self.locator.addresses.may_be_outdated(address)
+        if self.locator.locate(address) is not None:
+            return False
+        return self.locator.addresses.may_be_outdated(address) and not self.locator.addresses.finishes_on(
+            address
+        )
 
     async def current(self, address: str) -> str:
         """Return the address under which an agent runs now, so that a stored address needs none of its old code (A6)."""

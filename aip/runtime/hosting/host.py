@@ -141,6 +141,8 @@ class Host:
             self._router.answer(envelope, error=deadlock(cycle))
             return True
         activation = self.agents.get(recipient)
+        if self._passes_to_its_release(envelope, activation is not None and activation.is_finishing):
+            return True
         if activation is None:
             if self.closing:
                 return False  # The sender retries once the agent is assigned to another cell.
@@ -168,6 +170,12 @@ class Host:
         elif delivery is Delivery.LATE:
             self._refuse_late(envelope)
         return delivery is not Delivery.FULL
+
+    def _passes_to_its_release(self, envelope: Envelope, is_finishing: bool) -> bool:
+        """Pass a message on if another release of its agent is to handle it, and return whether that is so."""
+        if address := self._cell.locator.addresses.release_for(envelope, is_finishing):
+            self._pass_on(envelope, Upgraded(f"this message belongs to {address}", address=address))
+        return bool(address)
 
     def _refuse_late(self, envelope: Envelope) -> None:
         self._router.refuse_late(envelope)
@@ -517,6 +525,11 @@ class Host:
             self._start_failed(activation, agent_error(raised, activation.kind.code_root))
             return False
         activation.state = State.ACTIVE
+        if self._cell.locator.addresses.finishes_on(activation.address):
+            activation.is_finishing, queue = True, activation.mailbox.queue
+            # Some messages may have arrived before this cell knew of the update.
+            for envelope in [mail for mail in list(queue) if self._passes_to_its_release(mail, True)]:
+                queue.remove(envelope)
         _release(activation.started)
         self._cell.audit.note("agent.started", activation.address, {"incarnation": activation.incarnation})
         return True
@@ -657,6 +670,13 @@ class Host:
         for activation in list(self.agents.values()):
             if activation.run == run and not is_well_known(activation.address):
                 self.stop_when_idle(activation)
+
+    def retire(self, activation: Activation) -> None:
+        """Stop an agent for another version of it, if it is idle. One that new messages may keep busy stops after its turn."""
+        book, address = self._cell.locator.addresses, activation.address
+        gives_way = book.has_old_work(address) and not book.finishes_on(address) and activation.turns
+        if activation.is_idle or (gives_way and activation.state is State.ACTIVE):
+            self._cell.tasks.start(self.stop(activation))
 
     def stop_when_idle(self, activation: Activation) -> None:
         """Stop an agent once it has no turn and no mail."""

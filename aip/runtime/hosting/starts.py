@@ -61,9 +61,10 @@ class Starts:
         cell, address = self._cell, activation.address
         kind = activation.kind
         if kind.cls is None:
-            if successor := await cell.successor(
-                address
-            ):  # Code that was replaced may no longer be importable.
+            # Code that was replaced may no longer be importable.
+            if not cell.locator.addresses.finishes_on(address) and (
+                successor := await cell.successor(address)
+            ):
                 raise _upgraded(address, successor)
             if (loading := self._imports.get(kind.name)) is None:
                 loading = self._imports[kind.name] = asyncio.ensure_future(self._import(activation))
@@ -192,7 +193,9 @@ class Starts:
             raise Fenced(
                 f"cannot start: {cell.name} is stopping, and the older version {predecessor} is busy"
             )
-        if cell.locator.generation(holder) is not None and cell.clock() < until:
+        # A release that has old work is entitled to its whole turn, and so is the release beside it.
+        is_patient = cell.clock() < until or cell.locator.addresses.has_old_work(predecessor)
+        if cell.locator.generation(holder) is not None and is_patient:
             await asyncio.sleep(PREDECESSOR_RETRY_S)
             return
         answer = await cell.checkpoints.activate(predecessor, cell.name, cell.locator.epoch, True)

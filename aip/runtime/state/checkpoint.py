@@ -176,18 +176,19 @@ class CheckpointTable:
     # Decide ---------------------------------------------------------------------------------------------------------
 
     def decide_activate(
-        self, agent: str, cell: str, epoch: int, force: bool
+        self, agent: str, cell: str, epoch: int, force: bool, is_finishing: bool = False
     ) -> tuple[Activated, ActivationRecord | ReleaseRecord | None]:
+        """Decide whether an agent may start. With `is_finishing`, a version that was replaced may too (`old_work.py`)."""
         stored = self.store.get(agent)
         held = stored is not None and stored.cell and stored.cell != cell
         if stored is not None and held and not (force and epoch >= stored.epoch):
             return Activated(held_by=stored.cell, epoch=stored.epoch), None
-        if successor := self.succession.successor(agent):
+        if (successor := self.succession.successor(agent)) and not is_finishing:
             return Activated(successor=successor), ReleaseRecord(agent) if stored and stored.cell else None
-        predecessors = self.upgrades.predecessors(agent)
+        predecessors = self.upgrades.lenders(agent) if successor else self.upgrades.predecessors(agent)
         for predecessor in predecessors:
             old = self.store[predecessor]
-            if old.cell:
+            if old.cell and predecessor != agent:
                 return Activated(held_by=old.cell, epoch=old.epoch, predecessor=predecessor), None
         if predecessors:
             stored = self.upgrades.inherited(agent, predecessors)
@@ -196,7 +197,8 @@ class CheckpointTable:
             incarnation = max(incarnation, self._forgotten.incarnation(agent) + 1)
         state, written_by = (stored.state, stored.written_by) if stored else (None, "")
         logging, twin = (stored.logging, stored.twin) if stored else ((), "")
-        by_name = {plain_type(version): version for version in reversed(self.upgrades.versions(agent))}
+        versions = agent, *self.upgrades.versions(successor or agent)
+        by_name = {plain_type(version): version for version in reversed(versions)}
         former = tuple(version for version in by_name.values() if version != agent)
         keys = (
             self.business.names_of(project_of(agent)).of_class(plain_type(agent))
@@ -465,11 +467,13 @@ class CheckpointTable:
         )
 
     def _keeper(self, agent: str) -> str:
-        """Return the address that holds this agent's effects: its own, its successor's after an upgrade, or a twin's heir."""
+        """Return the address that holds this agent's effects: its own, that of another version, or a twin's heir."""
         if (stored := self.store.get(agent)) is None:
             successor = self.succession.successor(agent)
-            # The successor of a service's agent may have handed its record back.
-            return self._keeper(successor) if successor and not is_standing(agent) else successor or agent
+            if is_standing(agent):
+                return successor or agent
+            # The successor of a service's agent may have handed its record back, or lent it to an older version.
+            return self._keeper(successor) if successor else self.upgrades.borrower(agent) or agent
         return self._keeper(stored.heir) if stored.heir else agent
 
     def doubt_of(self, agent: str, key: str) -> Doubt | None:

@@ -11,6 +11,9 @@ agent moves to the new version when it is next activated.
                                                 versions are removed, and their running instances get `Fenced`
     the successor, if it already has a state    the successor keeps its own state
 
+An older version that finishes old work *borrows* the record in the same way, from whichever version has it
+(`actors/shard/old_work.py`).
+
 A successor may have started before the upgrade, without a state. Saving then raises `Fenced`, so that the successor restarts
 with the inherited state.
 
@@ -27,7 +30,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from ...base.ids import base_type, lineage, type_of
+from ...base.ids import base_type, is_standing, lineage, type_of
 from ...errors import NotFound, UsageError
 from . import effect_table
 from .agent_store import AgentStore, StoredAgent, joined_writers
@@ -177,6 +180,18 @@ class Upgrades:
             return []
         return existing
 
+    def lenders(self, agent: str) -> list[str]:
+        """Return the stored versions of a service's replaced agent, newest first; [] if no other version has a record."""
+        successor = "" if is_standing(agent) else self._succession.successor(agent)
+        stored = (
+            [version for version in self.versions(successor) if version in self._agents] if successor else []
+        )
+        return [] if stored == [agent] else stored
+
+    def borrower(self, agent: str) -> str:
+        """Return the older version that has the record of an agent without one, or ""."""
+        return next((old for old in self.predecessors(agent) if not self._agents[old].heir), "")
+
     def inherited(self, agent: str, predecessors: Sequence[str]) -> StoredAgent:
         """Build the successor's initial record: the newest state, all effects, and the highest incarnation of any version."""
         family = {
@@ -214,7 +229,14 @@ class Upgrades:
 
     def inherit(self, agent: str) -> None:
         """Move the records of an agent's older versions to its address, if it is to inherit from them."""
-        if predecessors := self.predecessors(agent):
+        if lenders := self.lenders(agent):
+            borrowed = self.inherited(agent, lenders)
+            self._archive.inherit(agent, lenders)
+            for lender in set(lenders) - {agent}:
+                del self._agents[lender]
+                self._archive.forget(lender)
+            self._agents[agent] = borrowed
+        elif predecessors := self.predecessors(agent):
             successor, last = self.inherited(agent, predecessors), self._last(predecessors)
             self._archive.inherit(agent, predecessors)
             for predecessor in predecessors:

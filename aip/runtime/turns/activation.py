@@ -79,6 +79,7 @@ class Activation:
     run: str = ""  # The run whose message activated the agent.
     # The run that owns this agent, or "" if anybody may call the agent. Spawned agents inherit the value.
     works_for: str = ""
+    is_finishing: bool = False  # Whether an old release has started the agent, only to finish old work.
     stands_for_twin: bool = False  # Whether this activation has had its record outlast its service.
     twin: str = ""  # The twin that this agent has taken over, and whose unfinished work it continues.
     renamed_from: tuple[

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import hashlib
 import os
 import sys
 import tempfile
@@ -29,6 +30,7 @@ import msgspec
 from aip.actors.records.run_spec import Addresses, RunSpec, read_spec
 
 from .... import testing
+from ....agent import Agent
 from ....agent.stored_state import carried_over, loaded
 from ....base.ids import name_in_plan, plain_type, type_of
 from ....client.deployment.build import LLM_AGENTS
@@ -45,6 +47,7 @@ from ....runtime.durable.state_marks import declare, memory_of, restored
 from ....runtime.durable.step_request import PATCHED
 from ....runtime.guard.credential import Claims
 from ....runtime.state.checkpoint import CheckpointTable
+from ....runtime.transcripts.differences import adapter_of
 from ....runtime.transcripts.step_log import Log
 from ....runtime.transcripts.transcript import StepsDiverged, Transcript, Work, decode_entry
 from ....runtime.turns.agent_type import AgentType
@@ -193,10 +196,22 @@ class _Playback:
                     return Verdict(work.id, error.code, error.message)
         return Verdict(work.id, message=steps.failure)
 
+    def _kind(self, name: str) -> AgentType:
+        with tempfile.TemporaryDirectory(prefix="aip-replay-") as scratch:
+            return next(kind for kind in agent_types(self._version, Path(scratch)) if kind.name == name)
+
+    def shape(self, name: str) -> str:
+        """Return a digest of the schema of an agent's `State`, or "" if that does not tell what its stored states mean."""
+        with contextlib.suppress(Exception):  # The class may fail to load, or have a field without a schema.
+            cls = self._kind(name).load()
+            if (state := getattr(cls, "State", None)) and cls.on_upgrade is Agent.on_upgrade:
+                schema = adapter_of(state).json_schema()
+                return hashlib.sha256(msgspec.json.encode(schema, order="sorted")).hexdigest()
+        return ""
+
     async def load(self, name: str, agents: list[str], checkpoints: CheckpointTable) -> Verdict:
         """Load the states with which these agents would start, as the class of the plan's agent `name` does."""
-        with tempfile.TemporaryDirectory(prefix="aip-replay-") as scratch:
-            kind = next(kind for kind in agent_types(self._version, Path(scratch)) if kind.name == name)
+        kind = self._kind(name)
         for agent in agents if hasattr(kind.load(), "State") else ():
             stored, newest = checkpoints.store[agent], checkpoints.succession.successor(agent) or agent
             if stored.state is None or checkpoints.upgrades.starting_state(newest) != stored.state:
@@ -257,6 +272,9 @@ def main() -> None:
     async def load(blocked: list[str]) -> Replayed:
         for name, agents in request.states.items():
             results.write(msgspec.json.encode(await playback.load(name, agents, checkpoints)) + b"\n")
+        for name in request.shapes:
+            if shape := playback.shape(name):
+                results.write(msgspec.json.encode(Verdict(name, message=shape)) + b"\n")
         return Replayed()
 
     with contextlib.ExitStack() as importing, plan_environment(version):
@@ -267,7 +285,7 @@ def main() -> None:
         for is_sandboxed in (True, False):
             if chosen := [log for log in logs if playback.is_sandboxed(log) is is_sandboxed]:
                 confined(functools.partial(play, chosen), allows_side_effects=is_sandboxed)
-        if request.states:
+        if request.states or request.shapes:
             confined(load, allows_side_effects=False)
 
 
