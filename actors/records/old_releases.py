@@ -1,4 +1,4 @@
-"""The earlier releases of a service on which begun messages finish, after `aip submit --update --finish-old` (semantics R15).
+"""The earlier releases of a service on which begun messages finish, after `aip submit --update --finish-old` (semantics R14).
 
     step                                                                                     in
     1  The check of the update names the messages that do not fit, or that it cannot try.    `client/deployment/old_work.py`

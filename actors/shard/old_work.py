@@ -1,4 +1,4 @@
-"""Lets an old release of a service's agent take turns with the new one (`records/old_releases.py`, semantics R15).
+"""Lets an old release of a service's agent take turns with the new one (`records/old_releases.py`, semantics R14).
 
 An agent has one record, with its state and effects, and one holder. To finish a message, the old release borrows the record as
 a successor would inherit it. So the state never forks, either release finds the effects of both, and no two turns overlap.

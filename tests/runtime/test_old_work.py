@@ -1,4 +1,4 @@
-"""Two releases take turns with one record of an agent, and each message goes to its release (semantics R15)."""
+"""Two releases take turns with one record of an agent, and each message goes to its release (semantics R14)."""
 
 from __future__ import annotations
 
