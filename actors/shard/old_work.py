@@ -61,16 +61,15 @@ class OldWork:
         successor = self._table.succession.successor(agent)
         if not (service and successor and service.finishes_on(agent)):
             return None
-        if epoch < members.epoch:  # The cell may not know yet which of its messages are old work.
+        # The cell may not know yet which of its messages are old work, and the list may not know the latest update.
+        if epoch < members.epoch or service.types.get(name) != type_of(successor):
             return Activated(held_by=cell, epoch=members.epoch, predecessor=agent), None
         answer, record = self._table.decide_activate(agent, cell, epoch, force, is_finishing=True)
         if answer.predecessor:
             self._reserved[successor] = agent, cell, now + RESERVED_S
             return answer, record
         self._reserved.pop(successor, None)
-        # The list may be older than the latest update, whose code it has not compared yet.
-        is_unknown = answer.written_by == type_of(successor) != service.types.get(name)
-        if answer.state is not None and (is_unknown or answer.written_by in service.unlike[kind]):
+        if answer.state is not None and answer.written_by in service.unlike[kind]:
             return Activated(refusal=to_record(_unlike_state(name))), None
         return answer, record
 

@@ -203,7 +203,7 @@ def list_releases(session: Session) -> None:
 
     On Ray, list the old releases that `aip submit --update --finish-old` has kept, with the messages that still need each.
     """
-    if old := _old_releases(session):
+    if DatabaseClient.of(session.home) is None and (old := _old_releases(session)):
         show_rows(session, old, _OLD_COLUMNS, nothing="")
         session.say("a release goes when its messages have ended: see `aip messages show ID`")
         return

@@ -71,7 +71,7 @@ class Service(msgspec.Struct, frozen=True):
     awaits_update: bool = False  # An earlier release has deployed code that must not run (`aip/migrations`).
     # The type on which each old message finishes, by the key in its agent's own address and by the message's id.
     old_work: dict[str, dict[str, str]] = {}
-    # For each type of an old release, the later types whose states it cannot use.
+    # The later types whose states each type of an old release cannot use. It is empty only if no release is kept.
     unlike: dict[str, tuple[str, ...]] = {}
 
     def finishes_on(self, address: str) -> bool:

@@ -91,7 +91,8 @@ def test_a_scenario_without_a_cure_keeps_its_verdict_in_the_totals_with_cures():
 
 @pytest.mark.parametrize("program", catalog.PROGRAMS, ids=lambda program: f"{program.family}-{program.name}")
 def test_each_release_and_cure_fits_its_program(program: Program):
-    cured = [[*cure.edits, *(cure.release or ())] for cure in program.cures.values()]
+    cures = (cure for cures in (program.cures, *program.cures_on.values()) for cure in cures.values())
+    cured = [[*cure.edits, *(cure.release or ())] for cure in cures]
     for edits in (*program.releases.values(), *cured):
         for name, text in program.sources(edits).items():
             compile(text, name, "exec")

@@ -147,7 +147,7 @@ def test_two_releases_share_one_key_across_a_restart_and_a_further_update(office
     assert office.finish(old["nested"], "nested") == [1, 1]
     second = office.begin("C")
     office.files["plan.yaml"] += (
-        "rules: {runtime_tools: [pay], rules: [{capability: pay, when: args.order == 'denied', then: deny}]}"
+        "rules: {runtime_tools: [pay], rules: [{capability: pay, when: effect.args.invoice == 'denied', then: deny}]}"
     )
     office.update(3, "--finish-old")
     until(lambda: office.kept_by() == [{second}, {old["B"], old["denied"], old["killed"]}])

@@ -54,5 +54,12 @@ PROGRAMS = (
             ),
         },
     ),
-    Program("aip", "versioned", _FILES, {"changed amount": CHANGED_AMOUNT}, {30: MANAGER.cures[14]}),
+    Program(
+        "aip",
+        "versioned",
+        _FILES,
+        {"changed amount": CHANGED_AMOUNT},
+        {30: MANAGER.cures[14]},
+        cures_on={"aip-ray": {30: Cure("`--finish-old`", [("update=True", "update=True, finish_old=True")])}},
+    ),
 )

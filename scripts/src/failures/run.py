@@ -86,8 +86,10 @@ def _trials(
     for scenario in sorted(scenarios, key=lambda scenario: not scenario.is_long):
         program = programs[scenario.program]
         yield scenario, program, None
-        if cures and scenario.number in program.cures:
-            yield scenario, program, program.cures[scenario.number]
+        if cures and (
+            cure := {**program.cures, **program.cures_on.get(system.name, {})}.get(scenario.number)
+        ):
+            yield scenario, program, cure
 
 
 def _not_run(system: System, scenario: Scenario, cure: Cure | None) -> Result:

@@ -54,6 +54,8 @@ class Program:
     cures: Mapping[int, Cure] = field(default_factory=dict)
     own_code: Mapping[int, str] = field(default_factory=dict)  # The features that it had to build itself.
     edits: Edits = ()  # They are made in every trial, before all others.
+    # The cures that replace those in `cures` on one system of the family, by its name.
+    cures_on: Mapping[str, Mapping[int, Cure]] = field(default_factory=dict)
 
     def sources(self, edits: Edits) -> dict[str, str]:
         """Return the text of each file after the edits, each of which replaces all occurrences."""
