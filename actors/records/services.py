@@ -14,7 +14,8 @@ from aip.orchestration.stored_runs import last_view
 from aip.runtime.addresses import Service
 from aip.storage.settings import Home
 
-from .old_releases import OldRelease, in_force
+from .old_releases import OldRelease
+from .old_work import in_force
 from .pool import service_pool_name
 from .run_spec import Addresses, RunSpec
 

@@ -18,7 +18,8 @@ from aip.storage import stores
 from ..base.process import Process
 from ..clients.broker import BrokerClient
 from ..clients.shard import ShardClient
-from ..records.old_releases import OldRelease, carried, in_force, unfinished_work
+from ..records.old_releases import OldRelease, unfinished_work
+from ..records.old_work import carried, in_force
 from ..records.pool import Pool
 from ..records.run_spec import RunSpec, read_spec, write_spec
 from ..records.services import with_old_work

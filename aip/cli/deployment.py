@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import click
 
-from aip.actors.records.old_releases import in_force
+from aip.actors.records.old_work import in_force
 from aip.actors.records.running import find
 from aip.actors.records.unfinished import unfinished_runs
 

@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 from test_upgrade import NEW, NEWER, OLD, RUN, Shard
 
-from aip.actors.records.old_releases import OldRelease, carried, in_force, leaving
+from aip.actors.records.old_releases import OldRelease
+from aip.actors.records.old_work import carried, in_force, leaving
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec
 from aip.actors.records.services import with_old_work

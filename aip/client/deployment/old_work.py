@@ -7,7 +7,8 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from aip.actors.records.old_releases import carried, in_force, leaving, unfinished_work
+from aip.actors.records.old_releases import unfinished_work
+from aip.actors.records.old_work import carried, hindrance, in_force, leaving
 from aip.actors.records.run_spec import RunSpec
 
 from ...base.ids import served_parts
@@ -35,13 +36,13 @@ class OldWork:
         return any(old.has(work) for old in self.earlier)
 
     def take(self, work: Work) -> str | None:
-        """Leave work on the running release. Otherwise return why that cannot be, which is "" if nobody has asked for it."""
+        """Leave work on the running release. Otherwise return why that cannot be, which is "" without `finish_old`."""
         if self._left is None:
             return ""
         if not (message := work.labels.get("message")):
             return "it belongs to a call or a task, and not to a message"
         if (name := served_parts(work.agent)[1]) not in self._hindrances:
-            self._hindrances[name] = self._left.hindrance(name, self._new)
+            self._hindrances[name] = hindrance(self._left, name, self._new)
         if why := self._hindrances[name]:
             return why
         if message not in self._messages and len(self._messages) >= self._room:
