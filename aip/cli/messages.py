@@ -27,6 +27,8 @@ from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session
 from .framework.work_lists import message_rows, noting_more
+from .inbox import confirm, selecting
+from .redo import announce, redo_options, report, take_order
 
 if TYPE_CHECKING:
     from ..client.api.platform import PlatformAPI
@@ -346,6 +348,38 @@ def retry(session: Session, message: str | None, of_all: bool, fresh: bool, **ch
 
 
 @messages.command(
+    "redo",
+    examples="""
+    aip messages redo --from lookup --agent office.claim --dry-run
+    aip messages redo --from triage.ask --kind approval --yes
+    aip messages redo m-01jd3q8k2m5n7p9r0s --from rate --result 1.08
+    """,
+)
+@redo_options(required=True)
+@selecting
+@click.option("--all", "is_all", is_flag=True, help="All failed and waiting messages that have the step.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be asked again.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+def redo(session: Session, is_all: bool, dry_run: bool, yes: bool, **options: Any) -> None:
+    """Redo failed and waiting messages from a recorded read, without repeating an effect.
+
+    The work asks that read and the later ones again. It stops with `steps.diverged` where a recorded effect would differ or be
+    left out. Name the messages by their IDs, or by the filters of `aip inbox`. The command shows them, asks, and acts on exactly
+    those. It reports each message, and fails if one has failed.
+    """
+    order = take_order(options)
+    with session.platform() as platform:
+        result = shown = platform.redo_messages(**order, **options, all=is_all, dry_run=True)
+        ids = [item["id"] for item in shown["items"] if item["done"]]
+        announce(session, shown, "message")
+        if ids and not dry_run:
+            confirm(session, yes, f"redo {text.count(len(ids), 'message')}")
+            result = platform.redo_messages(ids=ids, **order)
+            result["items"] += (item for item in shown["items"] if not item["done"])
+    report(session, {**result, "dry_run": dry_run, "more": shown["more"]})
+
+
+@messages.command(
     "dismiss",
     examples="""
     aip messages dismiss m-01jd3q8k2m5n7p9r0s
@@ -498,6 +532,7 @@ def _lines(shown: Json) -> Iterator[str]:
         ("arguments", shown["arguments"]),
         ("answer", shown["answer"]),
         *(("left out", gap) for gap in shown.get("left_out", ())),
+        *(("slow", text.slow_step(step)) for step in shown.get("slow_steps", ())),
         ("waits" if shown["state"] in ("held", "scheduled") else "error", error.get("message")),
     ]
     if clean_up := shown.get("clean_up"):

@@ -51,6 +51,7 @@ from .limits import LIMITS, plan_limits, refuse_unused_labels, refuse_unused_pri
 from .problem import Problem, invalid, pointed, quoted
 from .reader import (
     BOOLEAN,
+    DURATION,
     TEXT,
     Key,
     LocatedReference,
@@ -59,6 +60,7 @@ from .reader import (
     Section,
     ValueType,
     choice,
+    duration,
     either,
     map_of,
     named,
@@ -141,6 +143,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if "transcripts" in found:
         labels[v.TRANSCRIPTS] = found.read("transcripts")
     base, limits = defaults(found), plan_limits(found)
+    slow_s, timeout_s = (found.read(key) if key in found else 0.0 for key in ("slow_step", "step_timeout"))
     inputs = {
         name: input_spec(reader, name, entry, found["inputs"].keys[name])
         for name, entry in (found.read("inputs", what="inputs") or {}).items()
@@ -187,7 +190,9 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         refuses_ungoverned=found.read("ungoverned") == "refuse",
         chat_approvals=found.read("chat_approvals"),
         rolls_back=found.read("on_failing_update") == "rollback",
+        retry_after_update_s=found.read("retry_after_update", what="retry_after_update"),
         shows_approvers_steps=found.read("approvers_see") == "steps",
+        step_limits_s=(slow_s, timeout_s) if slow_s or timeout_s else None,
         repeated_tools=tuple(found.read("repeat_framework_tools"))
         if "repeat_framework_tools" in found
         else None,
@@ -743,6 +748,11 @@ PLAN = map_of(
             "An application only alerts.",
             "alert",
         ),
+        "retry_after_update": Key(
+            DURATION,
+            "After each change of a service's code, the messages that have failed in earlier code are retried, "
+            "if they were first sent at most this long ago. Without this key, AIP only names them.",
+        ),
         "ungoverned": Key(
             choice(("allow", "refuse")),
             "An agent's code may send a request to a model's vendor that no model of the plan answers, so "
@@ -753,6 +763,14 @@ PLAN = map_of(
             texts(v.TOOL_PATTERN_FORM, "write names of tools, such as search or get_*"),
             "These tools of agent frameworks are safe to run again after a crash or an error. `*` stands "
             "for any text. Without this key, none of them is repeated.",
+        ),
+        "slow_step": Key(
+            duration(), "A `ctx.step` that has not returned for this long is listed as slow.", "30s"
+        ),
+        "step_timeout": Key(
+            duration(),
+            "A `ctx.step` that has not returned for this long ends its attempt, and runs again in the next one.",
+            "10m",
         ),
         "env": Key(
             variables(v.VARIABLE_FORM, has_words=False),

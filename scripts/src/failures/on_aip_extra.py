@@ -30,7 +30,6 @@ _STORE_AND_FORWARD = Cure(
         ("async def settle(", _REQUEST),
     ],
 )
-_READ = 'await ctx.step("statement", read_statement)'
 PROGRAMS = (
     Program(
         "aip",
@@ -41,16 +40,12 @@ PROGRAMS = (
             25: _IDEMPOTENT,
             26: _STORE_AND_FORWARD,
             27: Cure(
-                "`asyncio.wait_for` around the step",
-                [
-                    ("import os\n", "import asyncio\nimport os\n"),
-                    (_READ, f"await asyncio.wait_for({_READ[6:]}, 20)"),
-                ],
+                "`step_timeout_s=20`",
+                [("True)\n    async def settle(", "True, step_timeout_s=20)\n    async def settle(")],
             ),
-            32: Cure(
-                "a step that returns only the amount",
-                [("return answer.json()", 'return {"due": answer.json()["due"]}')],
-                is_own_code=True,
+            28: Cure(
+                "`retry_after_update`",
+                [("aip_extra.AGENTS}", 'aip_extra.AGENTS, "retry_after_update": "24h"}')],
             ),
         },
     ),
