@@ -26,9 +26,8 @@ from ..records.services import with_old_work
 from .pools import Pools
 
 LOOK_EVERY_S, LOOK_EVERY_S_MAX = 2.0, 60.0
-PAUSE_FACTOR = (
-    20  # The broker reads all its messages for a look, so a pause is this many times as long as that.
-)
+# The broker reads all its messages for a look, so a pause is this many times as long as that.
+PAUSE_FACTOR = 20
 _UNFINISHED = Open.MESSAGE, Open.TIMER, Open.APPROVAL, Open.DOUBT, Open.RESTORED
 
 

@@ -47,7 +47,6 @@ from ..base.ids import (
     well_known,
 )
 from ..errors import UsageError
-from .envelope import Envelope, Kind
 from .service_limits import MessageLimits
 
 
@@ -186,18 +185,16 @@ class AddressBook:
     def finishes_on(self, address: str) -> bool:
         return self.has_old_work(address) and any(service.finishes_on(address) for service in self.services)
 
-    def release_for(self, envelope: Envelope, is_finishing: bool = False) -> str:
-        """Return the recipient's address under the release that is to handle `envelope`, or "" if the envelope has that.
+    def release_for(self, recipient: str, sent_by: str, message: str, is_finishing: bool = False) -> str:
+        """Return an agent's address under the release that is to handle a call, or "" if that is `recipient`.
 
-        `is_finishing` says that the recipient was started for old work, which may have ended since.
+        The run `sent_by` makes the call for `message`. `is_finishing` says that the recipient was started for old work.
         """
-        if not (is_finishing or self.has_old_work(envelope.recipient)):
-            return ""
-        (given, _, key), (run, name, _) = envelope.recipient.partition("/"), served_parts(envelope.recipient)
-        old, kind = self._old_work.get(key, {}), None
-        # Only a call of the service's run has its present rules. A tell is never repeated, and so is always new.
-        if envelope.run == run and envelope.kind != Kind.TELL:
-            kind = old.get(dict(envelope.labels).get("message", ""))
+        (given, _, key), (run, name, _) = recipient.partition("/"), served_parts(recipient)
+        old = self._old_work.get(key, {})
+        kind = (
+            old.get(message) if sent_by == run else None
+        )  # Only the service's run brings its present rules.
         if kind is None and (is_finishing or given in old.values()) and run in self._by_run:
             kind = self._by_run[run].types.get(name)
         return "" if kind in (None, given) else f"{kind}/{key}"

@@ -18,7 +18,6 @@ from aip.client.deployment import old_work
 from aip.errors import Fenced
 from aip.runtime.addresses import AddressBook, Service
 from aip.runtime.delivery.placement import Membership
-from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.ports import Activated
 from aip.runtime.transcripts.transcript import Work
 
@@ -148,25 +147,24 @@ def test_an_old_release_never_gets_a_state_that_other_code_has_saved(shape: str)
 
 
 @pytest.mark.parametrize(
-    ("named", "message", "fields", "gets"),
+    ("named", "run", "message", "gets"),
     [
-        (NEW, "m-old", {}, OLD),
-        (OLD, "m-old", {}, OLD),
-        (NEW, "m-new", {}, NEW),
-        (OLD, "m-new", {}, NEW),
-        (OLD, "m-old", {"kind": Kind.TELL}, NEW),
-        (OLD, "m-old", {"run": ""}, NEW),
+        (NEW, RUN, "m-old", OLD),
+        (OLD, RUN, "m-old", OLD),
+        (NEW, RUN, "m-new", NEW),
+        (OLD, RUN, "m-new", NEW),
+        (OLD, RUN, "", NEW),
+        (OLD, "", "m-old", NEW),
     ],
 )
-def test_each_call_goes_to_its_release(named: str, message: str, fields: dict, gets: str) -> None:
+def test_each_call_goes_to_its_release(named: str, run: str, message: str, gets: str) -> None:
     book, address = AddressBook(members(Releases().spec)), f"{named}/{KEY}"
-    call = Envelope("1", Kind.CALL, "run/x", address, "pay", b"", run=RUN, labels=(("message", message),))
-    assert (book.release_for(replace(call, **fields)) or address) == f"{gets}/{KEY}"
+    assert (book.release_for(address, run, message) or address) == f"{gets}/{KEY}"
 
 
 def test_an_agent_that_was_started_for_old_work_takes_no_new_message_after_that_has_ended() -> None:
-    call = Envelope("1", Kind.CALL, "run/x", f"{OLD}/{KEY}", "pay", b"", run=RUN)
-    assert AddressBook(members(release(NEW))).release_for(call, is_finishing=True) == f"{NEW}/{KEY}"
+    book = AddressBook(members(release(NEW)))
+    assert book.release_for(f"{OLD}/{KEY}", RUN, "m-new", is_finishing=True) == f"{NEW}/{KEY}"
 
 
 @pytest.mark.parametrize(

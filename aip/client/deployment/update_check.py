@@ -68,9 +68,8 @@ class Request(msgspec.Struct, frozen=True):
     works: list[str]
     folder: str  # The folder of the new code.
     states: dict[str, list[str]] = {}  # The agents whose states are to be loaded, by their name in the plan.
-    shapes: list[
-        str
-    ] = []  # The agents whose verdicts are to have the shape of their `State` as their message.
+    # The agents whose verdicts are to have the shape of their `State` as their message.
+    shapes: list[str] = []
 
 
 class Verdict(msgspec.Struct, frozen=True):

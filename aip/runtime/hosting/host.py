@@ -173,7 +173,12 @@ class Host:
 
     def _passes_to_its_release(self, envelope: Envelope, is_finishing: bool) -> bool:
         """Pass a message on if another release of its agent is to handle it, and return whether that is so."""
-        if address := self._cell.locator.addresses.release_for(envelope, is_finishing):
+        book = self._cell.locator.addresses
+        if not (is_finishing or book.has_old_work(envelope.recipient)):
+            return False
+        # A tell is never repeated, and so is always new.
+        message = "" if envelope.kind == Kind.TELL else dict(envelope.labels).get("message", "")
+        if address := book.release_for(envelope.recipient, envelope.run, message, is_finishing):
             self._pass_on(envelope, Upgraded(f"this message belongs to {address}", address=address))
         return bool(address)
 
