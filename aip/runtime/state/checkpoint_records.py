@@ -224,6 +224,6 @@ def _with_successors(state: bytes) -> bytes:
 # the `UpdateRecord`. Version 12 stores each effect with its request (`effect_record.py`), and version 13 adds business keys.
 # Version 14 adds marks in results (`marks.py`), the unset fields of a `State`, and agents that have one key only.
 # Version 15 adds the marks of repeats (`repeat_table.py`), and the callers and marked digests of effects.
-# Version 16 adds the names of business keys.
-FORM = Form((Lift(state=_with_successors), *(Lift(),) * 14))
+# Version 16 adds the names of business keys. In version 17, a replaced agent may borrow the record of its successor.
+FORM = Form((Lift(state=_with_successors), *(Lift(),) * 15))
 RECORD_KIND = 1
