@@ -113,6 +113,8 @@ class EffectRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     # The digests of the agents that wait for a call whose key AIP has derived: by their classes, and by their names in plans.
     callers: tuple[str, ...] = ()
     owner: str = ""  # The `owner_digest` of the person, by which an erasure finds the result.
+    # Whether a person's own agent asks under a key that all people's agents share. No other person's record answers it.
+    is_personal: bool = False
 
 
 ANY_REQUEST = EffectRequest()

@@ -21,6 +21,13 @@ import aip
 PAID = []
 
 
+def pay(order, is_declined=False):
+    if is_declined:
+        raise aip.EffectFailed("declined")
+    PAID.append(order)
+    return "paid"
+
+
 class Till(aip.Agent):
     @aip.capability(effect=True)
     async def whole(self, order: str) -> str:
@@ -46,6 +53,19 @@ class Till(aip.Agent):
     async def cut_off(self, order: str, ctx: aip.Context) -> str:
         await ctx.effect("pay", PAID.append, order)
         return ctx.idempotency_key
+
+    @aip.capability
+    async def keyed(self, order: str, ctx: aip.Context) -> str:
+        await ctx.effect("pay", PAID.append, order, key=f"order {order}")
+        return "paid"
+
+    @aip.capability(durable=True)
+    async def keyed_step(self, order: str, ctx: aip.Context) -> str:
+        return await ctx.effect("pay_now", pay, order, key=f"order {order}")
+
+    @aip.capability
+    async def declined(self, order: str, ctx: aip.Context) -> str:
+        return await ctx.effect("charge", pay, order, ctx.principal.id == "user:ada", key=f"order {order}")
 
     @aip.capability
     async def address(self, order: str, ctx: aip.Context) -> str:
@@ -120,6 +140,30 @@ def test_a_clients_key_acts_once(shop, change_agent, tool, request):
     assert shop.call(tool, order, order) == "paid"
     change_agent()
     assert (shop.call(tool, order, order), shop.paid(order)) == ("paid", 1)
+
+
+@pytest.mark.parametrize("tool", ["keyed", "keyed_step"])
+def test_an_effects_own_key_acts_once_when_the_agent_changes(shop, change_agent, tool, request):
+    order = request.node.name
+    assert shop.call(tool, order) == "paid"
+    change_agent()
+    assert (shop.call(tool, order), shop.paid(order)) == ("paid", 1)
+    shop.call(tool, order, person="bob")
+    assert shop.paid(order) == 1
+
+
+@pytest.mark.parametrize("tool", ["keyed", "keyed_step"])
+@pytest.mark.parametrize("first", ["ada", "ada.l@example.org", "did:key:z6Mk" + "h" * 90])
+def test_an_effects_own_key_is_refused_to_a_second_person(shop, tool, first):
+    order = f"{tool} of {first}"
+    assert [shop.call(tool, order, person=first) for _ in range(2)] == ["paid", "paid"]
+    assert "another person's request has had it" in shop.call(tool, order, person="bob")
+    assert shop.paid(order) == 1
+
+
+def test_a_failed_effect_leaves_its_own_key_to_the_next_person(shop):
+    assert "declined" in shop.call("declined", "A17")
+    assert (shop.call("declined", "A17", person="bob"), shop.paid("A17")) == ("paid", 1)
 
 
 def test_the_key_of_a_call_without_one_acts_once(shop, change_agent, request):

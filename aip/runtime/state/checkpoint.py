@@ -41,7 +41,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import is_standing, lineage, plain_type, project_of
+from ...base.ids import ANY, is_standing, lineage, plain_type, project_of, type_of
 from ...errors import Corrupt, Fenced, UsageError
 from ..journal.records import Record as JournalRecord
 from ..ports import (
@@ -84,7 +84,7 @@ from .doubt import CLOSED_MAX, DOUBTS_MAX, Doubt, not_in_doubt
 from .effect_archive import Contents, EffectArchive, Span
 from .key_names import Names
 from .passivated_agents import HELD, Directory
-from .shared_keys import BUSINESS, IN_PROJECT, SHARED, own_key, shared_address
+from .shared_keys import BUSINESS, IN_PROJECT, OF_PEOPLE, SHARED, own_key, shared_address
 from .upgrades import Upgrades
 from .version_routing import Succession, Upgrade
 
@@ -313,6 +313,10 @@ class CheckpointTable:
             return keeper, own
         first = self.succession.successor(shared := shared_address(agent, key)) or shared
         versions = (first, *self.succession.predecessors(first))
+        if key.endswith(OF_PEOPLE):
+            # `TYPE/any` takes its twin's records over only when it starts, and it may never start.
+            twins = (twin for at in versions for twin in self.upgrades.versions(f"{type_of(at)}/{ANY}"))
+            versions += tuple(map(self._keeper, twins))
         return next((version for version in versions if self._entry(version, own)), first), own
 
     def _entry(self, agent: str, key: str) -> tuple[str, bytes | None] | None:

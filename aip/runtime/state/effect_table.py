@@ -57,7 +57,7 @@ from ..transcripts.transcript import StepsDiverged
 from . import effect_record
 from .doubt import Doubt, check_result
 from .effect_record import Record as Record, State as State, new_doubt as new_doubt, opened as opened
-from .shared_keys import BUSINESS
+from .shared_keys import BUSINESS, OF_PEOPLE
 
 
 class Step(Enum):
@@ -160,9 +160,14 @@ def decide(
     first = record.request
     holds = {
         Asks.FOREIGN: foreign(record, request) is not None,
-        # A try from before its function became a transaction has left no receipt.
+        # A try from before its function became a transaction has left no receipt. One from before people's agents
+        # shared their keys may have left it under another id.
         Asks.IDEMPOTENT: idempotent
-        and not (request.has_receipt and first.arguments and not first.has_receipt),
+        and not (
+            request.has_receipt
+            and first.arguments
+            and (not first.has_receipt or request.is_personal > first.is_personal)
+        ),
         Asks.EQUAL: first.is_call != request.is_call
         or (
             (not (first.arguments and request.arguments) or first.arguments == request.arguments)
@@ -184,6 +189,13 @@ def foreign(record: Record, request: EffectRequest, name: str = "") -> AIPError 
             f"{name} was asked for by two agents that work under one idempotency key",
             hint="repeat a call at the same agent; for two acts, give the two calls two keys",
         )
+    if request.is_personal and first.person not in (None, request.person):
+        return AlreadyDone(
+            f"{name} happens once under this key, and another person's request has had it",
+            hint="if it is to happen for each person, put `ctx.principal.id` into the key; "
+            "if all people are to share one agent and its results, set `shared_by_all = True` in the class",
+            why="other_person",
+        )
     has_result = record.state is State.OPEN or record.result != codec.NIL
     if request.is_outsider and has_result and first.person not in (None, request.person):
         return AlreadyDone(
@@ -199,7 +211,8 @@ def asked_by(request: EffectRequest, key: str, credential: str, offer: str) -> E
     person = person_of(credential)
     return msgspec.structs.replace(
         request,
-        person=_requester(key, person, offer),
+        person=_requester(key.removesuffix(OF_PEOPLE), person, offer),
+        is_personal=key.endswith(OF_PEOPLE),
         is_outsider=is_outsider(credential),
         owner=owner_digest(person),
     )

@@ -7,6 +7,7 @@ recorded elsewhere:
     SHARED             the first replica of the same agent in the same run
     SHARED and PLAN    an address of the project, the plan and the agent's name, at which no agent runs, and which outlasts runs
     SHARED and `*`     one such address for the whole project
+    SHARED and `+`     `TYPE/any`, in whose place the gateway has given a person an agent of their own
     BUSINESS and ID    the claim of that business key (`business_keys.py`); the id of the key's holder follows
 
 The mark stays part of the key in the audit log and in the list of effects in doubt, so each finds the same record.
@@ -16,13 +17,15 @@ from __future__ import annotations
 
 import re
 
-from ...base.ids import is_standing, name_of, project_of, well_known
+from ...base.ids import ANY, is_standing, name_of, project_of, well_known
+from ..guard.conversations import conversation_of
 
 SHARED = " aip.shared:"
 BUSINESS = SHARED + "once="
 KEYS_OF_PLANS = "aip-keys."  # The beginning of the types in the addresses that outlast runs.
 OF_PROJECT = "*"
 IN_PROJECT = SHARED + OF_PROJECT
+OF_PEOPLE = SHARED + "+"
 _REPLICA = re.compile(r"([^/]*/r-[0-9a-z]{18}\.[a-z][a-z0-9_-]*)\.([0-9]+)\Z")
 
 
@@ -55,6 +58,9 @@ def shared_address(agent: str, key: str) -> str:
     plan, own = key.rpartition(SHARED)[2], agent.partition("/")[2]
     if plan == OF_PROJECT or BUSINESS in key:
         return f"{well_known(f'{KEYS_OF_PLANS}project', project_of(agent))}/="
+    if key.endswith(OF_PEOPLE):
+        personal = conversation_of(agent)
+        return agent.replace("=2E", ".").removesuffix(personal) + ANY if personal else agent
     if not plan or is_standing(agent):
         return f"{match[1]}.0" if (match := _REPLICA.match(agent)) else agent
     name = name_of(own, own.partition(".")[0])

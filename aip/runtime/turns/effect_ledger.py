@@ -7,17 +7,20 @@ import json
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from ...base.ids import ACROSS_RUNS, is_standing, key_as_written, name_in_plan, plain_type
+import msgspec
+
+from ...base.ids import ACROSS_RUNS, is_standing, key_as_written, name_in_plan, name_of_key, plain_type
 from ...errors import AlreadyDone
 from .. import codec, marks
 from ..durable.arguments import digest_of
 from ..durable.key_spellings import rival_keys
+from ..guard.conversations import conversation_key, conversation_owner
 from ..guard.credential import owner_digest, person_of
 from ..ports import EffectGrant, EffectRequest
 from ..state import effect_table
 from ..state.business_keys import BY_RIVAL
-from ..state.repeat_table import KEYLESS, id_of
-from ..state.shared_keys import BUSINESS, SHARED, is_further_replica
+from ..state.repeat_table import KEYLESS, id_of, is_shared
+from ..state.shared_keys import BUSINESS, OF_PEOPLE, SHARED, is_further_replica
 from ..transcripts.transcript import party
 from .turn import CellTurn
 
@@ -44,8 +47,22 @@ async def sharing(turn: CellTurn, key: str) -> str:
         return ""
     if key.startswith(ACROSS_RUNS) and not is_standing(turn.agent):
         return SHARED + await turn.cell.services.plan_name(turn.agent.partition("/")[2].partition(".")[0])
+    if _is_of_people(turn, key):
+        return OF_PEOPLE
     # Each replica starts and stops by itself, so the effects of `on_start` and `on_stop` are its own.
     return SHARED if is_further_replica(turn.agent) and not turn.is_lifecycle else ""
+
+
+def _is_of_people(turn: CellTurn, key: str | None) -> bool:
+    """Return whether `key` is the code's own text, at an agent that stands in for `TYPE/any` (`unnamed_agent` of the gateway).
+
+    The caller has named no agent, so the author's key holds for the type. A conversation has always been one person's.
+    """
+    owner, instance = conversation_owner(turn.agent), turn.activation.instance
+    if not owner or (instance and instance.keeps_conversation) or not is_shared(turn.idempotency_key, key):
+        return False
+    people = name_of_key(owner), person_of(turn.envelope.credential)
+    return turn.agent.replace("=2E", ".").endswith(tuple(conversation_key(person, "") for person in people))
 
 
 async def check_rivals(
@@ -117,6 +134,11 @@ def request_of_call(turn: CellTurn, key: str = "") -> EffectRequest:
 
 def asked_by(turn: CellTurn, request: EffectRequest, key: str | None) -> EffectRequest:
     """Add the turn's person to a request under `key`, or under the turn's own key. An agent starts and stops for nobody."""
+    if key and BUSINESS not in key and _is_of_people(turn, key):
+        request = effect_table.asked_by(request, key + OF_PEOPLE, turn.envelope.credential, "")
+        # Such an agent starts and stops for its owner.
+        owner = id_of(key, conversation_owner(turn.agent))
+        return msgspec.structs.replace(request, person=owner) if turn.is_lifecycle else request
     if turn.is_lifecycle:
         return request
     key, offer = key or turn.envelope.idempotency_key, turn.labels.get("offer", "")
