@@ -13,8 +13,8 @@ filtered in the process where it arises, so no other process has to know the sec
     a question to a person                      `Context.question`
     a span that the application makes in a turn `application_spans.py`
 
-Transcripts, traces, dead letters and notifications are made of these. The arguments and results of calls, steps and effects are
-not filtered, since the author sends them and a replay needs them unchanged.
+Traces, dead letters and notifications are made of these. The arguments and results of calls, steps and effects are not filtered,
+since the author sends them. A transcript stores them with their secrets encrypted (`transcripts/sealed_secrets.py`).
 
 A value is found as it is, percent-encoded, escaped as in JSON or `repr`, and inside base64, as in a Basic header. Its two
 ends are also found beside `...`, since pydantic shortens a value so. A value that could be an ordinary word or number, such as
@@ -93,6 +93,17 @@ class Redaction:
     def names_in(self, data: bytes) -> tuple[str, ...]:
         """Return the names of the secrets whose values `data` contains unchanged."""
         return tuple(name for name, value in self._values if value in data) if self._values else ()
+
+    def spans_in(self, data: bytes) -> list[tuple[int, int]]:
+        """Return where encoded `data` has secrets, other than plain words. The spans come in order, and do not overlap."""
+        # In base64, the characters beside the anchor may be lengths of the encoding, and no part of a text.
+        patterns = [
+            form.as_credential or (re.escape(form.anchor) if _BASE64 in form.pattern else form.pattern)
+            for form in self.spellings
+            if form.anchor.encode() in data
+        ]
+        found = re.finditer("|".join(patterns).encode(errors="replace"), data) if patterns else ()
+        return [match.span() for match in found]
 
     def clear(self) -> None:
         self._by_name, self._values, self.spellings = {}, (), ()

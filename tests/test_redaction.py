@@ -17,6 +17,9 @@ from aip import secret
 from aip.compute.environment import Environment, store_values
 from aip.errors import EffectInDoubt, InputNeeded, UsageError, to_record
 from aip.redaction import RESOLVED, redacted
+from aip.runtime import codec
+from aip.runtime.transcripts.sealed_secrets import sealed, unsealed
+from aip.runtime.transcripts.transcript import StepEnded, decode_entry, encode_entry
 from aip.runtime.transcripts.typed_values import pack_error, unpack_error
 from aip.storage.settings import Home
 from aip.testing import ScriptedModel, configured, platform, tool_call
@@ -190,6 +193,20 @@ async def test_work_that_began_without_the_filter_replays_its_request_to_a_model
     assert paid == ["first", "rest"]
 
 
+@pytest.mark.parametrize("secret", [KEY, "p\u00e4ss/w\u00f6rd 17", "Ab3x"])
+@pytest.mark.parametrize("padding", range(60, 70))
+def test_a_stored_entry_is_read_without_its_secret_and_replayed_with_it(resolved, secret, padding):
+    RESOLVED.add(secret, "OTHER")
+    spelled = [secret, base64.b64encode(secret.encode() * 3).decode() + "A" * padding, quote(secret), 65]
+    entry = encode_entry(StepEnded(1, 0.0, codec.encode(spelled)))
+    stored = sealed(entry, b"k" * 32)
+    assert secret.encode() not in stored
+    assert len(codec.decode(decode_entry(stored).result)) == len(spelled)
+    assert unsealed(stored, b"k" * 32) == entry
+    with pytest.raises(aip.errors.Corrupt, match="cannot decrypt"):
+        unsealed(stored, b"o" * 32)
+
+
 AGENTS = """
 import logging
 
@@ -251,6 +268,7 @@ def test_work_that_goes_on_after_a_restart_replays_and_reports_no_secret(
             id = shop.send("shop.desk/a", {}, capability)
             (approval,) = until(shop.approvals)
             RESOLVED.clear()  # The next attempt knows as little as a new process.
+            monkeypatch.setenv("SHOP_KEY", "a-rotated-key-4711")
             shop.decide_approval(approval["id"])
             until(lambda: shop.message(id)["state"] == "failed")
             error = shop.message(id)["error"]
@@ -260,4 +278,4 @@ def test_work_that_goes_on_after_a_restart_replays_and_reports_no_secret(
     assert "[secret]" in error["message"]
     assert MARK not in str([approval, error, caplog.text])
     files = [path for path in (tmp_path / "home").rglob("*") if path.is_file()]
-    assert capability == "send" or not [path for path in files if MARK.encode() in path.read_bytes()]
+    assert not [path for path in files if MARK.encode() in path.read_bytes()]

@@ -31,6 +31,7 @@ from ...runtime.journal.state_journal import replay
 from ...runtime.transcripts import lifetime
 from ...runtime.transcripts.files import WORK, TranscriptFiles
 from ...runtime.transcripts.index import Key, Row, person_key, row_of, tag
+from ...runtime.transcripts.sealed_secrets import masked, unsealed
 from ...runtime.transcripts.step_log import FORM, Log, StepTable
 from ...runtime.transcripts.transcript import (
     REHEARSAL,
@@ -115,7 +116,9 @@ class TranscriptReader:
         history_of: Callable[[Work], History | None] = lambda work: None,
         rating_of: Callable[[Work], tuple[str, str]] = lambda work: ("", ""),
         pattern_of: Callable[[str], AgentPattern] = AgentPattern.of,
+        records_key: bytes = b"",
     ) -> None:
+        self._records_key = records_key
         self._pattern_of = pattern_of
         self.rating_of = rating_of
         self._history_of = history_of
@@ -143,8 +146,9 @@ class TranscriptReader:
         return (log := self._log(id)) and self._with_parts(log)
 
     def _with_parts(self, log: Log) -> Log:
+        entries, key = [self._files.entry(log.work.id, entry) for entry in log.entries], self._records_key
         return msgspec.structs.replace(
-            log, entries=[self._files.entry(log.work.id, entry) for entry in log.entries]
+            log, entries=[unsealed(entry, key) if key else masked(entry) for entry in entries]
         )
 
     def log(self, id: str, *, is_filed: bool = False) -> Log | None:

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
     from ...runtime.work_filter import AgentPattern
 
 
-def transcript_reader(home: Home, viewer: Viewer | None = None, now: float | None = None) -> TranscriptReader:
+def transcript_reader(
+    home: Home, viewer: Viewer | None = None, now: float | None = None, records_key: bytes = b""
+) -> TranscriptReader:
+    """Return a reader. Only one for a replay gets `Credentials.records_key`, with which it reads secrets unmasked."""
     turns = _StoredTurns(home)
 
     def pattern_of(agent: str) -> AgentPattern:
@@ -27,7 +30,7 @@ def transcript_reader(home: Home, viewer: Viewer | None = None, now: float | Non
 
         return agent_pattern(home, agent)
 
-    return TranscriptReader(home.state, viewer, now, turns.history, turns.rating, pattern_of)
+    return TranscriptReader(home.state, viewer, now, turns.history, turns.rating, pattern_of, records_key)
 
 
 class _StoredTurns:

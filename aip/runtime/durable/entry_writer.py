@@ -9,6 +9,7 @@ from typing import Protocol
 import msgspec
 
 from ...errors import Cancelled, InvalidPayload
+from ..transcripts.sealed_secrets import sealed
 from ..transcripts.transcript import EMBED, Entry, Request, State, Steps, TooManySteps, encode_entry
 from .sequencer import Lane, Slot
 from .step_request import StepRequest
@@ -28,8 +29,8 @@ class References(Protocol):
 
 
 class EntryWriter:
-    def __init__(self, steps: Steps, id: str, attempt: int, entries: Sequence[bytes]) -> None:
-        self._steps, self._id, self._attempt = steps, id, attempt
+    def __init__(self, steps: Steps, id: str, attempt: int, entries: Sequence[bytes], key: bytes) -> None:
+        self._steps, self._id, self._attempt, self._key = steps, id, attempt, key
         self._size_bytes = sum(map(len, entries))
         self.count = len(entries)  # The number of entries, which is also the position of the next entry.
         self.request = Request()  # The latest recorded model request.
@@ -52,7 +53,7 @@ class EntryWriter:
                 f"a step of {len(data)} bytes cannot be recorded: the limits are {STEP_BYTES_MAX} bytes for one step, "
                 f"and {WORK_BYTES_MAX} bytes for all steps of a call, which has used {self._size_bytes}"
             )
-        written = self._steps.append(self._id, self._attempt, self.count, data, state)
+        written = self._steps.append(self._id, self._attempt, self.count, sealed(data, self._key), state)
         written.add_done_callback(self._written)
         self.count += 1
         self._size_bytes += len(data)

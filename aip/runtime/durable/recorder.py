@@ -50,6 +50,7 @@ from ..outages import outside_cause
 from ..ports import Clock
 from ..state.repeat_table import equal_effect
 from ..transcripts import typed_values
+from ..transcripts.sealed_secrets import sealed, unsealed
 from ..transcripts.transcript import (
     ACTS,
     CANCELLED,
@@ -185,6 +186,8 @@ class Recorder:
         cancels: bool = False,
         as_twin: Sequence[str] = (),
         is_personal: bool = False,
+        *,
+        records_key: bytes,
     ) -> Recorder:
         """Start an attempt at the work of this turn. `is_effect` means that the whole capability is one effect.
 
@@ -200,10 +203,11 @@ class Recorder:
         work = work_of(id, turn, claims)
         arguments = refs.arguments if refs else envelope.payload
         begun = Attempt(clock(), turn.agent, envelope.id, name, arguments, is_personal=is_personal)
-        first = encode_entry(begun)
+        first = sealed(encode_entry(begun), records_key)
         attempt, entries = await steps.open(work, first)
-        writer = EntryWriter(steps, id, attempt, entries)
+        writer = EntryWriter(steps, id, attempt, entries, records_key)
         has_begun = len(entries) == 1 and entries[0] == first
+        entries = [unsealed(entry, records_key) for entry in entries]
         before = Transcript(() if has_begun else decode_entries(entries, turn.idempotency_key))
         last, unrecorded = before.outcome, UnrecordedCalls(before)
         is_retry, drops = retry_of(before, envelope, name)

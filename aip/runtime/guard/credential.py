@@ -123,6 +123,8 @@ class Credentials:
         self._epoch = epoch
         self._key = key
         self._salts = hashlib.blake2s(key=hmac.digest(key, b"aip audit salts\x01", "sha256"), digest_size=16)
+        # This key encrypts the secrets in transcripts (`transcripts/sealed_secrets.py`).
+        self.records_key = hmac.digest(key, b"aip records\x01", "sha256")
         self._of_owner = Credential(Claims(owner, (OWNER_ROLE,)))
         self._verified: dict[str, Credential] = {}
         # The cache of issued credentials. Claims are encoded in the key, since Python would treat 1 and True as equal.

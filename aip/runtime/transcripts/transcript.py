@@ -54,6 +54,7 @@ from ...migrations.attempts import is_former_attempt, upgraded_attempt
 from .. import codec
 from ..envelope import Envelope
 from ..waits import WAITS
+from .sealed_secrets import masked
 
 # `model` and `memory` are calls to a model or a memory; `step` and `update` come from `ctx.step` and `ctx.update`; `call` is a
 # call of any other capability, including the agent's own.
@@ -345,7 +346,7 @@ def encode_entry(entry: Entry) -> bytes:
 
 def decode_entry(data: bytes) -> Entry:
     try:
-        return _entry.decode(upgraded_attempt(data) if is_former_attempt(data) else data)
+        return _entry.decode(upgraded_attempt(data) if is_former_attempt(data) else masked(data))
     except msgspec.DecodeError as error:
         raise Corrupt(f"an entry of a transcript cannot be read: {error}") from None
 

@@ -125,8 +125,9 @@ async def _open(turn: CellTurn, is_effect: bool, sent: bytes, cancels: bool) -> 
     )
     is_personal = cell.services.is_personal(envelope)
     recorder = await Recorder.open(
-        turn, cell.steps, cell.clock, claims, release, is_effect, refs, sent, cancels, as_twin, is_personal
-    )
+        turn, cell.steps, cell.clock, claims, release, is_effect, refs, sent, cancels, as_twin, is_personal,
+        records_key=cell.services.records_key,
+    )  # fmt: skip
     # Steps may have the address of an earlier version or of the twin in their arguments. Both stay valid.
     twin = turn.activation.twin
     is_of_twin = recorder.id in as_twin[len(turn.activation.renamed_from) :] and is_standing(twin)

@@ -47,6 +47,8 @@ class TurnServices:
         self.holds = holds  # Evaluates an approval's condition. If None, every call needs the approval.
         self._audit = audit
         self._credentials = credentials
+        # A cell without credentials is a simulation's, whose transcripts are only in memory.
+        self.records_key = credentials.records_key if credentials else bytes(32)
         self._resolver = resolver
         self.budgets = budgets
         self.spent_budgets = SpentBudgets(self)

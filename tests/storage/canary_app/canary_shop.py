@@ -24,6 +24,10 @@ def ask_bank(text: str) -> httpx2.Response:
     return BANK.post(os.environ["CANARY_BANK"], params=query, json={})
 
 
+def signed_link(text: str) -> str:
+    return f"https://bank.example/{text}?key={secret.resolve('secret:BANK_KEY')}"
+
+
 def fail_at_bank(text: str) -> None:
     """Raise an error that has the URL. A `TypeError` counts as a bug, so its work is not tried for long."""
     with _provider.get_tracer("shop").start_as_current_span("bank"):
@@ -112,6 +116,8 @@ class Clerk(aip.Agent):
     @aip.capability(durable=True)
     async def step(self, text: str, ctx: aip.Context) -> None:
         await ctx.step("copy", str, text)
+        link = await ctx.step("link", signed_link, text)
+        await ctx.step("measure", len, link)
         await ctx.step("fail", fail_at_bank, text)
 
     @aip.capability(durable=True)

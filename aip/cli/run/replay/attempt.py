@@ -31,6 +31,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.run_spec import Addresses
 
 from .... import testing
@@ -45,7 +46,7 @@ from ....orchestration.machine.decision import answers_for
 from ....orchestration.machine.run import RunMachine
 from ....orchestration.machine.run_tasks import TaskRun
 from ....orchestration.machine.run_values import Scopes
-from ....orchestration.stored_runs.transcript_reader import LISTED_MAX
+from ....orchestration.stored_runs.transcript_reader import LISTED_MAX, TranscriptReader
 from ....orchestration.stored_runs.transcripts import transcript_reader
 from ....runtime.durable.blocked_io import ATTEMPTS_MAX, BLOCKED_HINT, Watch, watching
 from ....runtime.durable.playback import NotReplayed, Player
@@ -65,7 +66,7 @@ from ....runtime.ports import (
 )
 from ....runtime.state.checkpoint import CheckpointTable
 from ....runtime.turns.agent_type import AgentType
-from ....storage.settings import DEFAULT_LIMITS
+from ....storage.settings import DEFAULT_LIMITS, Home
 from ....testing.local_platform import CREDENTIALS
 from ....testing.transcripts import other_end
 from .debugger import Debugger
@@ -456,12 +457,17 @@ def confined(
     return again
 
 
+def replay_reader(home: Home) -> TranscriptReader:
+    """Return a reader that gives the replayed code the real values of secrets."""
+    return transcript_reader(home, records_key=credentials_of(home).records_key)
+
+
 def _transcript(stored: StoredRun, attempt: Attempt, name: str) -> Mapping[str, Any] | None:
     """Return the transcript that contains the attempt called `name`.
 
     Return None if the capability is not durable or the transcript is gone.
     """
-    reader = transcript_reader(stored.home, now=time.time())
+    reader = replay_reader(stored.home)
     before: str | None = ""
     while before is not None:
         page = reader.transcripts(run=stored.run, task=attempt.task, limit=LISTED_MAX, before=before)

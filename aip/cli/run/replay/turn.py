@@ -39,7 +39,14 @@ def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool
     tool's recorded result is used instead. The exit code is 1 if the agent behaves differently than in the transcript.
     """
     from ...framework.transcripts import find_transcript, transcripts_of
-    from .attempt import agent_of_transcript, confined, importable, plan_environment, replay_transcript
+    from .attempt import (
+        agent_of_transcript,
+        confined,
+        importable,
+        plan_environment,
+        replay_reader,
+        replay_transcript,
+    )
     from .debugger import Debugger
     from .journal import StoredRun
 
@@ -54,6 +61,7 @@ def replay_turn(session: Session, id: str, debug: bool, allow_side_effects: bool
         raise UsageError(
             f"{saved['agent']} is not an agent of a plan, and only those can be replayed", hint=as_test
         )
+    saved = replay_reader(session.home).transcript(saved["id"], whole=True)
     stored = StoredRun.read(session.home, saved["run"])
     address, code = agent_of_transcript(stored, saved, as_test)
     debugger = Debugger(at_entry=not any(map(_has_raised, (saved, *saved["steps"])))) if debug else None

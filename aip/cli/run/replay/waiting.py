@@ -38,7 +38,6 @@ from ....compute.working_copy import keep_linked
 from ....errors import AIPError, Sleeping
 from ....migrations.plans import stored_plan
 from ....orchestration.artifact import ArtifactStore
-from ....orchestration.stored_runs.transcripts import transcript_reader
 from ....runtime import codec
 from ....runtime.durable.recorder import Recorder, StepRequest
 from ....runtime.durable.state_marks import declare, memory_of, restored
@@ -63,6 +62,7 @@ from .attempt import (
     entries,
     importable,
     plan_environment,
+    replay_reader,
 )
 from .journal import StoredRun, recorded_effects
 
@@ -246,7 +246,7 @@ def main() -> None:
         )
         sys.path[:0] = [str(copy / root) for root in selection.roots if root not in (".", "src")]
     playback = playback_of("")
-    reader, checkpoints = transcript_reader(home), recorded_effects(home)
+    reader, checkpoints = replay_reader(home), recorded_effects(home)
     logs = [log for id in request.works if (log := reader.log(id)) is not None]
 
     async def play(chosen: list[Log], blocked: list[str]) -> Replayed:
