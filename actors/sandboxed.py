@@ -167,6 +167,7 @@ class Sandboxed(Agent):
     async def on_start(self, ctx: Context) -> None:
         self._known = KnownManifest.model_validate(self.config.manifest)
         vars(self)["keeps_conversation"] = self.config.manifest.get("keeps_conversation") is True
+        vars(self)["belongs_to"] = self.config.manifest.get("belongs_to", "")
         vars(self)[TOOLS_ONCE_PER] = self.config.config.get(TOOLS_ONCE_PER, {})
         self._losses = LossCounter()
         self._is_loss_counted = False  # Whether the sandbox's latest death was already added to `_losses`.

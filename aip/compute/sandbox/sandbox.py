@@ -419,6 +419,9 @@ class _Capability(msgspec.Struct):
     calls: bool | msgspec.UnsetType = msgspec.UNSET
 
 
+_Owner = Annotated[str, msgspec.Meta(pattern=r"\Auser:.*\{key\}", max_length=512)]
+
+
 class _Manifest(msgspec.Struct):
     """The schema that validates the manifest of an untrusted agent (`aip.agent.manifest`).
 
@@ -434,6 +437,7 @@ class _Manifest(msgspec.Struct):
     api_version: Annotated[str, msgspec.Meta(max_length=16)] | msgspec.UnsetType = msgspec.UNSET
     keeps_conversation: bool | msgspec.UnsetType = msgspec.UNSET
     shared_by_all: bool | msgspec.UnsetType = msgspec.UNSET
+    belongs_to: _Owner | msgspec.UnsetType = msgspec.UNSET
     folders: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     workspace: bool | msgspec.UnsetType = msgspec.UNSET
 
