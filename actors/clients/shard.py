@@ -124,6 +124,8 @@ class ErasedStates(msgspec.Struct):
     results: int = 0
     kept: dict[str, Literal["written", "keyed", "named"]] = {}
     busy: int = 0  # The number of erased agents that have not stopped yet.
+    anonymous: int = 0  # The number of other agents with a state or a result that names no person.
+    some_anonymous: list[str] = []
 
 
 class ShardClient(Client):

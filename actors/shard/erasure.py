@@ -11,6 +11,7 @@ written, and each record of an effect and each log of acts names its person. All
     has a state that they have written with others        it is reported as `written`
     has their id as its key, and a state                  it is reported as `keyed`
     has their distinctive id in its state or a result     it is reported as `named`
+    has a state or a result that names no person          it is counted as `anonymous`, as those of earlier releases are
 
 There is no index, so the search reads all agents and archived effects. Nothing is journaled, and only a snapshot persists it.
 """
@@ -24,10 +25,11 @@ import msgspec
 from aip.base.ids import key_as_written, lineage, person_name
 from aip.base.principals import subject_of
 from aip.memory.persons import Mentions
+from aip.runtime import codec
 from aip.runtime.guard.conversations import conversation_owner, is_of
 from aip.runtime.guard.credential import owner_digest
 from aip.runtime.ports import WRITERS_MAX
-from aip.runtime.state import act_log, effect_table
+from aip.runtime.state import act_log, effect_record, effect_table
 from aip.runtime.state.agent_store import StoredAgent
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.doubt import person_digest
@@ -35,6 +37,8 @@ from aip.runtime.state.owners import OwnedAgents
 from aip.runtime.state.shared_keys import BUSINESS, own_key
 
 from ..clients.shard import ErasedStates
+
+ANONYMOUS_SHOWN_MAX = 5
 
 
 class StateErasure:
@@ -53,6 +57,7 @@ class StateErasure:
         self._spared_runs, self._dry_run = set(spared_runs), dry_run
         self._saved_as_theirs = set[str]()  # The agents whose states carry the person as their owner.
         self._mentions, self._keys = Mentions(person), {person_name(person), subject_of(person).casefold()}
+        self._anonymous = set[str]()
         self.found = ErasedStates()
 
     def steps(self) -> Iterator[None]:
@@ -60,6 +65,7 @@ class StateErasure:
         store, archive, meant = self._table.store, self._table.archive, set[str]()
         for copies in store.copies():
             meant.update(address for address, stored in copies if self._is_meant(address, stored))
+            self._anonymous.update(address for address, stored in copies if _names_nobody(stored))
             yield
         # An erasure loads these agents in a way that discards their outdated copies.
         loaded = store.take_from_disk(meant.__contains__, "") if meant and not self._dry_run else meant
@@ -71,7 +77,16 @@ class StateErasure:
             for agent, key, place, result in effects:
                 if self._is_searched(agent) and (left := self._left_of(agent, key, result)) is not None:
                     archive.rewrite(place, left)
+                if _is_anonymous(key, result):
+                    self._anonymous.add(agent)
             yield
+        anonymous = sorted(
+            address
+            for address in self._anonymous - self.found.kept.keys()
+            if self._is_searched(address)
+            and not (conversation_owner(address) or self._owned.owner_of(address) or self._is_whole(address))
+        )
+        self.found.anonymous, self.found.some_anonymous = len(anonymous), anonymous[:ANONYMOUS_SHOWN_MAX]
         if (self._owned or self._saved_as_theirs) and not self._dry_run:
             for count in self._table.business.erase_results(self._is_whole):
                 self.found.results += count
@@ -149,6 +164,22 @@ class StateErasure:
         return self._mentions.are_in(
             result if key.startswith(act_log.PREFIX) else effect_table.result_in(result)
         )
+
+
+def _names_nobody(stored: StoredAgent) -> bool:
+    """Return whether an agent's state was first written for unknown people, or it has such a result."""
+    return not stored.owner and (
+        stored.all_writers[:1] == ("",) or any(_is_anonymous(key, result) for key, result in _ended(stored))
+    )
+
+
+def _is_anonymous(key: str, result: bytes) -> bool:
+    if key.startswith(act_log.PREFIX):
+        return act_log.erased(result, "") != result and act_log.erased(result, None) != result
+    record = effect_record.of_ended(result, False)
+    # Counters and marks lie among the records, and the claim of a business key knows its person.
+    has_result = record.result is not result and record.result != codec.NIL and BUSINESS not in key
+    return has_result and not (record.request.owner or record.request.person)
 
 
 def _ended(stored: StoredAgent) -> list[tuple[str, bytes]]:

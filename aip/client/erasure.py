@@ -281,6 +281,15 @@ class Erasure:
     def _keep_states(self, mentioned: Mentioned) -> None:
         found = self._found or self._search_states(dry_run=True)
         self.states = found.states
+        if found.anonymous:
+            more = ", …" * (found.anonymous > len(found.some_anonymous))
+            self._keep(
+                f"states and results that name no person, as an earlier release stored them ({found.anonymous}): "
+                + ", ".join(found.some_anonymous)
+                + more,
+                f"for each agent that is theirs: aip erase {shlex.quote(self._person)} --state ADDRESS",
+                _STATES,
+            )
         for agent, why in found.kept.items():
             if not mentioned.covers(agent):
                 self._keep(
@@ -442,6 +451,12 @@ class Erasure:
             with self._trying(f"the memory {memory['name']}", places(stores.MEMORY)):
                 done = call(f"{kind}/{memory['key']}", "erase", {"person": self._person, "report": True})
                 self.erased["memory_items"] += done["erased"]
+                if count := done.get("anonymous"):
+                    self._keep(
+                        f"items of the memory {memory['name']} that name neither a person nor a writer ({count})",
+                        f"list them in its project: aip memory export {shlex.quote(memory['name'])}",
+                        places(stores.MEMORY),
+                    )
                 if done["doubtful"]:
                     what = f"items of the memory {memory['name']} that may mean them ({done['doubtful']})"
                     self._keep(

@@ -146,6 +146,7 @@ class Erased(TypedDict):
 
     erased: int
     doubtful: int  # The number of entries that may refer to the person but were kept.
+    anonymous: int  # The number of other entries of a shared memory that name neither a person nor a writer.
     erased_items: list[Listed]  # Filled only in a dry run.
     doubtful_items: list[Listed]
 
@@ -557,6 +558,9 @@ class Memory(Agent):
         return {
             "erased": len(erasure.gone),
             "doubtful": len(doubtful),
+            "anonymous": 0
+            if owner_of_memory(self._address) or conversation_owner(self._address)
+            else erasure.anonymous,
             "erased_items": [_listed(entry) for entry in gone[:LISTED_MAX]],
             "doubtful_items": [_listed(entry) for entry in doubtful[:LISTED_MAX]],
         }

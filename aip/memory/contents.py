@@ -89,6 +89,9 @@ class Erasure(NamedTuple):
     gone: list[Item | Relation]
     doubtful: list[Item | Relation]
     is_whole: bool = False  # Whether the entire memory belongs to the person.
+    anonymous: int = (
+        0  # The number of other entries without a person or a writer, as earlier releases stored them.
+    )
 
 
 class Said(NamedTuple):
@@ -284,7 +287,13 @@ class Contents:
             for key, match in matches.items()
             if (match or is_namesake or every[key].writer == writer) and key not in gone
         ]
-        return Erasure([every[key] for key in sorted(gone)], [every[key] for key in sorted(doubtful)])
+        unknown = {item.id for item in self.items.values() if not (item.person or item.writer)}
+        unknown |= {stated.id for stated in self.relations.values() if not (stated.source or stated.writer)}
+        return Erasure(
+            [every[key] for key in sorted(gone)],
+            [every[key] for key in sorted(doubtful)],
+            anonymous=len(unknown.difference(gone, doubtful)),
+        )
 
     def _is_own(self, person: Person, id: str, name: str) -> bool:
         """Return whether this whole memory belongs to `person`.

@@ -135,6 +135,11 @@ def test_a_shared_memory_with_the_name_of_a_person_is_not_theirs() -> None:
     assert erased(several, "support", "user:support") == ([1, 2, 3], [])
 
 
+def test_items_without_a_person_or_a_writer_are_counted() -> None:
+    items = Item(1, "tea", 0), Item(2, "milk", 0, "bob"), Item(3, "rum", 0, writer="bob's digest")
+    assert contents_of(*items).decide_erase("ada", "shop").anonymous == 1
+
+
 async def test_a_dry_run_reports_what_the_erasure_then_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,6 +151,7 @@ async def test_a_dry_run_reports_what_the_erasure_then_does(
         assert dry == {
             "erased": 1,
             "doubtful": 1,
+            "anonymous": 0,
             "erased_items": [{"id": 1, "text": "Likes tea", "person": "4711"}],
             "doubtful_items": [{"id": 2, "text": "Owes 4711.50 EUR", "person": "7"}],
         }

@@ -105,6 +105,26 @@ async def test_a_declaration_counts_for_a_state_that_was_saved_before_it(key, wr
     assert (b"Elm Road" in content(disk)) != is_erased
 
 
+@pytest.mark.parametrize(("people", "count"), [([""], 1), (["", BOB], 1), ([BOB], 0), (["", ADA], 0)])
+async def test_a_state_of_an_earlier_release_is_counted_unless_it_is_listed(people, count):
+    shard = Shard(disk := new_disk())
+    shard.fill = lambda _: shard.settle()
+    write(shard, TILL, "1 Elm Road", *people)
+    found, _ = await erased(shard, disk)
+    assert (found.anonymous, found.some_anonymous) == (count, [TILL] * count)
+
+
+async def test_a_result_that_names_no_person_is_counted_and_a_counter_is_not():
+    shard = Shard(disk := new_disk())
+    shard.fill = lambda _: shard.settle()
+    shard.keep(
+        EffectRecord(TILL, "pay:1", "done", codec.encode({b"given": bytes(16), b"result": "Elm Road"}))
+    )
+    shard.keep(EffectRecord(f"{CLERK}/counter", "aip.raised:1", "done", codec.encode(3)))
+    found, _ = await erased(shard, disk)
+    assert found.some_anonymous == [TILL]
+
+
 def request_of(person, key):
     credential = Credentials(bytes(32), "user:owner").issue(Claims(person))
     return effect_table.asked_by(EffectRequest(b"arguments"), key, credential, "")
