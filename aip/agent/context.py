@@ -127,8 +127,11 @@ class Context:
         """
         from ..runtime.durable.key_spellings import noted_text
         from ..runtime.state.repeat_table import business_text
+        from ..runtime.turns.once import is_too_long
 
         text = noted_text(parts, business_text, self._turn.keys.hidden_rivals)
+        if is_too_long(parts):
+            self._turn.keys.long_values += (text,)
         return f"{ids.ONCE}{name and check_once_name(name)}/{text}"
 
     @property

@@ -534,11 +534,12 @@ def test_a_restore_keeps_the_keys_of_its_backup_and_of_the_newer_audit_log(tmp_p
 
 def test_a_new_key_or_value_has_a_limit_and_a_stored_one_is_still_found(office, monkeypatch):
     def uses(text):
-        """Use `text` as a value under `once_per`, and as the key of an effect, of durable work and of a message."""
+        """Use `text` as a value under `once_per` and `ctx.once`, and as the key of an effect, of durable work and of a message."""
         call, till = partial(office.platform.call, "pm.till/any"), "pm.till/any"
         twice = {"order": f"long-{text[0]}", "usd": 1}
         return [
             lambda: call("by_initial", {"order": text}),
+            lambda: call("once_by_initial", {"order": f"{text}!"}),
             lambda: call("keyed", {"order": f"keyed-{text[0]}"}, idempotency_key=text),
             lambda: call("by_key_twice", twice, idempotency_key=f"{text}-durable"),
             lambda: office.platform.send(till, twice, "by_key", idempotency_key=f"{text}-sent"),
@@ -552,5 +553,5 @@ def test_a_new_key_or_value_has_a_limit_and_a_stored_one_is_still_found(office, 
     for use in uses("b" * 3_000) * 2:
         with pytest.raises(AIPError, match="is too long"):
             use()
-    orders = "initial-a", "keyed-a", "long-a", "initial-b", "keyed-b", "long-b"
-    assert [len(office.paid(order)) for order in orders] == [1, 1, 1, 0, 0, 0]
+    orders = "initial-a", "once-a", "keyed-a", "long-a", "initial-b", "once-b", "keyed-b", "long-b"
+    assert [len(office.paid(order)) for order in orders] == [1] * 4 + [0] * 4

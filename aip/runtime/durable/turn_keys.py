@@ -114,6 +114,7 @@ class TurnKeys:
         "is_unpatched",
         "key",
         "lasting",
+        "long_values",
         "misuse",
         "model_calls",
         "refusal",
@@ -155,6 +156,7 @@ class TurnKeys:
         self.report_log: Any = None  # The `Acts` that keep the reports if the capability is AIP's own.
         # The rivals of each key whose text is only a digest (`key_spellings.py`).
         self.hidden_rivals: dict[str, Sequence[str]] = {}
+        self.long_values: tuple[str, ...] = ()  # The texts from `ctx.once` whose values exceed the limit.
         # The name of the effect for each lasting key that the attempt has reached, by the key's name and scope.
         self.lasting: dict[tuple[str, str], str] = {}
         self.is_unpatched = False  # Whether the work has taken the old branch of a `ctx.patched`.

@@ -126,8 +126,13 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
         spellings=tuple(others),
         rivals=rivals(parts),
         by=tuple(terms.once_per),
-        is_too_long=sum(len(part) for part in parts if isinstance(part, str)) > KEY_CHARS_MAX,
+        is_too_long=is_too_long(parts),
     )
+
+
+def is_too_long(parts: Sequence[object]) -> bool:
+    """Return whether a value is too long for a new business key. One that an earlier release has stored is still found."""
+    return sum(len(part) for part in parts if isinstance(part, str)) > KEY_CHARS_MAX
 
 
 def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Request:
@@ -145,6 +150,7 @@ def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Reques
         rivals=rival_texts(value, turn.keys.hidden_rivals),
         effect=effect,
         effect_arguments=arguments,
+        is_too_long=value in turn.whole.keys.long_values or value in turn.keys.long_values,
     )
 
 

@@ -62,6 +62,10 @@ class Till(aip.Agent):
     async def by_initial(self, order: str) -> str:
         return pay(f"initial-{order[0]}", 1)
 
+    @aip.capability
+    async def once_by_initial(self, order: str, ctx: aip.Context) -> str:
+        return await ctx.effect("pay_initial", pay, f"once-{order[0]}", 1, key=ctx.once(order))
+
     @aip.capability(effect=True)
     async def keyed(self, order: str) -> str:
         return pay(order, 1)
