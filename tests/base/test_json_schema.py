@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import lzma
+import random
+from functools import partial
 from math import inf, nan
 from pathlib import Path
 from typing import Any
@@ -168,11 +170,8 @@ def refused(schema: dict[str, Any]) -> str:
     return ""
 
 
-NEEDS_UNEVALUATED = {"unevaluated property", "referenced subschema doesn't see annotations from properties"}
-
-
 @pytest.mark.parametrize("draft", DRAFTS)
-def test_the_official_test_suite_passes_but_for_other_documents_and_unevaluated_keywords(draft: str) -> None:
+def test_the_official_test_suite_passes_but_for_other_documents(draft: str) -> None:
     passed = 0
     for group, title, schema, tests in SUITE[draft]:
         whole = schema if isinstance(schema, dict) else {"allOf": [schema]}
@@ -181,7 +180,43 @@ def test_the_official_test_suite_passes_but_for_other_documents_and_unevaluated_
         assert not refusal, (group, title, refusal)
         checked = UntrustedSchema({"$schema": DRAFTS[draft], **whole}, patterns=True)
         for name, value, valid in tests:
-            if name not in NEEDS_UNEVALUATED:
-                assert (checked.problems(value) == []) is valid, (group, title, name)
-                passed += 1
+            assert (checked.problems(value) == []) is valid, (group, title, name)
+            passed += 1
     assert passed > 500
+
+
+def drawn_schema(rng: random.Random, depth: int) -> Any:
+    if not depth:
+        return rng.choice([True, False, {"type": "integer"}, {"required": ["a"]}, {"$ref": "#/$defs/named"}])
+    below = partial(drawn_schema, rng, depth - 1)
+    keywords = {
+        **dict.fromkeys(
+            ("unevaluatedProperties", "unevaluatedItems", "additionalProperties", "items"), below
+        ),
+        **dict.fromkeys(("contains", "if", "then", "else", "not"), below),
+        **dict.fromkeys(("allOf", "anyOf", "oneOf", "prefixItems"), lambda: [below(), below()]),
+        **dict.fromkeys(
+            ("properties", "patternProperties", "dependentSchemas"), lambda: {rng.choice("ab"): below()}
+        ),
+    }
+    return {name: keywords[name]() for name in rng.sample([*keywords], 2)}
+
+
+def test_the_unevaluated_keywords_agree_with_the_reference_validator() -> None:
+    from jsonschema import Draft202012Validator
+
+    closed = {"unevaluatedProperties": False, "unevaluatedItems": False}
+    named = {"$defs": {"named": {"properties": {"b": True}, "prefixItems": [True]}}}
+    for seed in range(600):
+        schema = drawn_schema(random.Random(seed), 1 + seed % 2) | closed | named
+        for value in ({}, {"a": 1}, {"b": "x"}, {"a": 1, "b": 2}, {"c": 1}, [], [1], ["x", 1], [1, 2, 3]):
+            is_valid = Draft202012Validator(schema).is_valid(value)
+            assert (UntrustedSchema(schema, patterns=True).problems(value) == []) is is_valid, (schema, value)
+            assert not (is_valid and list(json_schema.violations(value, schema))), (schema, value)
+
+
+def test_a_plans_schema_refuses_an_unevaluated_member_whose_value_is_not_known_yet() -> None:
+    schema = {"if": {"properties": {"a": {"const": 1}}}, "else": {"properties": {"b": True}}}
+    value = dict.fromkeys("abc", json_schema.UNKNOWN)
+    found = json_schema.violations(value, schema | {"unevaluatedProperties": False})
+    assert [path for path, _ in found] == [("c",)]

@@ -5,12 +5,12 @@
     UntrustedSchema(schema).problems(value) does the same, within limits, for schemas of outside servers and callers
 
 Source: json-schema.org. Drafts 4, 6, 7, 2019-09 and 2020-12 are supported. `$schema` selects the draft, by default 2020-12.
-`format` and the `unevaluated…` keywords are never evaluated, and references must point into the same document.
+`format` is never evaluated, and references must point into the same document.
 
 Plans are checked before they run, when the results of their expressions are not known yet. So a value passed to `violations`
 may contain the placeholder `UNKNOWN`, which fits every schema. `violations` reports a violation only if it holds whatever the
 unknown parts turn out to be. It therefore ignores `not`, `if`, `contains` and unresolvable references. It also accepts a value
-that matches several alternatives of a `oneOf`.
+that matches several alternatives of a `oneOf`. The `unevaluated…` keywords are exact for a value without unknown parts.
 
 An untrusted schema is in effect a small program. Its author may also control the values to be checked, and a slow check blocks
 other work. So limits apply both to reading such a schema and to using it:
@@ -59,6 +59,7 @@ Violation = tuple[Path, str]
 _ONLY_TYPE = frozenset({"type", "title", "description", "default"})
 _COMBINING = frozenset({"allOf", "anyOf", "oneOf", "not", "if"})
 _DEPENDING = frozenset({"dependencies", "dependentRequired", "dependentSchemas"})
+_UNEVALUATED = {dict: "unevaluatedProperties", list: "unevaluatedItems"}
 _TYPES: dict[str, tuple[type, ...]] = {
     "string": (str,),
     "integer": (int,),
@@ -226,6 +227,59 @@ class _Check:
                 yield from self._object(value, schema, scope, path)
         if not _COMBINING.isdisjoint(schema):
             yield from self._combined(value, schema, scope, path)
+        if (keyword := _UNEVALUATED.get(type(value))) and keyword in schema and self._draft >= 2019:
+            yield from self._unevaluated(value, schema, keyword, scope, path)
+
+    def _unevaluated(
+        self, value: Any, schema: Mapping[str, Any], keyword: str, scope: tuple[Any, ...], path: Path
+    ) -> Iterator[Violation]:
+        """Check the members or items at which no other keyword of `schema` has looked."""
+        was_exact = self._exact
+        self._exact = was_exact or _is_known(value)
+        try:
+            evaluated = set(self._evaluated(value, schema, scope, is_top=True))
+        finally:
+            self._exact = was_exact
+        for step in value if isinstance(value, dict) else range(len(value)):
+            if step not in evaluated:
+                yield from self.run(value[step], schema[keyword], scope, (*path, step))
+
+    def _evaluated(self, value: Any, schema: Any, scope: tuple[Any, ...], is_top: bool) -> Iterator[Any]:
+        """Yield the names or indices of `value` that `schema` evaluates, or may evaluate if the value has unknown parts."""
+        if not isinstance(schema, Mapping):
+            return
+        self._spend(len(schema) + len(value))
+        if isinstance(schema.get(self._id), str) and schema is not scope[-1] and schema[self._id][:1] != "#":
+            scope = (*scope, schema)
+        is_closed = _UNEVALUATED[type(value)] in schema and not is_top
+        if isinstance(value, dict):
+            patterns, named = schema.get("patternProperties", {}), schema.get("properties", ())
+            is_closed |= "additionalProperties" in schema or bool(patterns and not self._patterns)
+            for name in value:
+                if is_closed or name in named or any(self._found(text, name) for text in patterns):
+                    yield name
+        else:
+            is_tuple = self._draft < 2020 and isinstance(schema.get("items"), list)
+            first = schema["items"] if is_tuple else schema.get("prefixItems", ()) * (self._draft >= 2020)
+            is_closed |= ("additionalItems" if is_tuple else "items") in schema
+            contains = schema.get("contains", False) if self._draft >= 2020 else False
+            for index, item in enumerate(value):
+                if is_closed or index < len(first) or self._fits(item, contains, scope):
+                    yield index
+        references = (
+            key for key in ("$ref", "$dynamicRef", "$recursiveRef") if isinstance(schema.get(key), str)
+        )
+        applied = [self._resolved(schema[key], scope, key) for key in references] + [*schema.get("allOf", ())]
+        alternatives = (*schema.get("anyOf", ()), *schema.get("oneOf", ()))
+        applied += [below for below in alternatives if self._fits(value, below, scope)]
+        if isinstance(value, dict):
+            applied += [below for name, below in schema.get("dependentSchemas", {}).items() if name in value]
+        if "if" in schema:
+            holds = self._fits(value, schema["if"], scope)
+            applied += [schema["if"], schema.get("then")] * holds
+            applied += [schema.get("else")] * (not holds or not self._exact)
+        for below in applied:
+            yield from self._evaluated(value, below, scope, is_top=False)
 
     def _fits(self, value: Any, schema: Any, scope: tuple[Any, ...]) -> bool:
         return next(self.run(value, schema, scope, ()), None) is None
@@ -241,9 +295,7 @@ class _Check:
                 return True
         return False
 
-    def _reference(
-        self, value: Any, reference: str, scope: tuple[Any, ...], path: Path, keyword: str = "$ref"
-    ) -> Iterator[Violation]:
+    def _resolved(self, reference: str, scope: tuple[Any, ...], keyword: str) -> Any:
         self._spend(8 + len(reference) // 64)
         target = self._target(reference, scope[-1])
         if (
@@ -261,7 +313,12 @@ class _Check:
         ):
             outer = (doc for doc in scope if isinstance(doc, Mapping) and doc.get("$recursiveAnchor") is True)
             target = next(outer, target)
-        if target is not None:
+        return target
+
+    def _reference(
+        self, value: Any, reference: str, scope: tuple[Any, ...], path: Path, keyword: str = "$ref"
+    ) -> Iterator[Violation]:
+        if (target := self._resolved(reference, scope, keyword)) is not None:
             yield from self.run(value, target, scope, path)
         elif self._exact:
             yield (
@@ -508,6 +565,7 @@ _SCHEMA = (
     "then",
     "else",
     "propertyNames",
+    *_UNEVALUATED.values(),
 )
 _SCHEMAS = ("allOf", "anyOf", "oneOf", "prefixItems")
 _SCHEMAS_BY_NAME = ("properties", "patternProperties", "$defs", "definitions", "dependentSchemas")
@@ -540,6 +598,7 @@ _SINCE = {  # The draft that introduced each keyword. Older drafts ignore the ke
     **dict.fromkeys(
         ("$defs", "$anchor", "dependentSchemas", "dependentRequired", "minContains", "maxContains"), 2019
     ),
+    **dict.fromkeys(_UNEVALUATED.values(), 2019),
     **dict.fromkeys(("prefixItems", "$dynamicRef", "$dynamicAnchor"), 2020),
 }
 _DRAFTS = {"draft-04": 4, "draft-06": 6, "draft-07": 7, "2019-09": 2019, "2020-12": 2020}
