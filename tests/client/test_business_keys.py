@@ -534,7 +534,7 @@ def test_a_restore_keeps_the_keys_of_its_backup_and_of_the_newer_audit_log(tmp_p
 
 def test_a_new_key_or_value_has_a_limit_and_a_stored_one_is_still_found(office, monkeypatch):
     def uses(text):
-        """Use `text` as a value under `once_per` and `ctx.once`, and as the key of an effect, of durable work and of a message."""
+        """Use `text` as the value of business keys, and as the key of an effect, of durable work and of a message."""
         call, till = partial(office.platform.call, "pm.till/any"), "pm.till/any"
         twice = {"order": f"long-{text[0]}", "usd": 1}
         return [
