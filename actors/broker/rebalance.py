@@ -134,6 +134,9 @@ async def _move(journals: Mapping[int, _Journal], count: int) -> None:
             for chat in batch:
                 source.messages.remove_chat(chat)
             await source.store()
+        if number >= count and (source.messages.chats.followed() or source.messages.chats.expired()):
+            journals[0].messages.copy_marks(source.messages)
+            await journals[0].store()
 
 
 def _batch(source: MovableMessages, senders: list[str]) -> Iterator[Chat]:

@@ -66,6 +66,12 @@ class MovableMessages(Messages):
                 if turn.id not in self._ids:
                     self.chats.forget(turn.id)
 
+    def copy_marks(self, source: MovableMessages) -> None:
+        """Copy the marks of deleted and expired conversations. Any partition can erase what those have left."""
+        for kind in (b"x", b"y"):
+            for key, value in source.chats.map.scan(kind):
+                self.chats.map.put(key, value)
+
     def remove_chat(self, chat: Chat) -> None:
         self.chats.apply(self.chats.delete(chat)[1])
 

@@ -6,6 +6,7 @@ import asyncio
 import math
 import random
 import time
+from contextlib import AsyncExitStack
 from typing import Any
 
 import msgspec
@@ -29,11 +30,13 @@ from aip.gateway.chat import CallersChat
 from aip.gateway.messages import CallersMessages
 from aip.governance.projects import Project, Role
 from aip.messaging import Webhook
+from aip.messaging.messages import folder
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.failure_selection import Selection
 from aip.runtime.guard.waiting import Reader, WaitQuery
 from aip.runtime.partitions import OtherPartition, partition_of
 from aip.storage import stores
+from aip.storage.settings import Home
 
 # ruff: noqa: F811
 
@@ -403,6 +406,20 @@ async def test_conversations_and_pending_work_move_when_the_partition_count_chan
     await finish(scene, broker, held)
     await broker.erase_conversations("user:bob", "")
     assert not on_disk(scene, b"one of user:bob")
+
+
+async def test_the_marks_of_ended_conversations_outlast_their_partition(tmp_path: Any) -> None:
+    home = Home(tmp_path)
+    await rebalance.rebalance(home, 2, "a test")
+    async with AsyncExitStack() as stack:
+        leaving = rebalance._open(stack, folder(home, "default", 1), "a test")
+        leaving.messages.chats.map.put(b"xexpired", b"1")
+        leaving.messages.chats.map.put(b"ydeleted", b"1")
+        await leaving.store()
+    await rebalance.rebalance(home, 1, "a test")
+    async with AsyncExitStack() as stack:
+        chats = rebalance._open(stack, folder(home, "default", 0), "a test").messages.chats
+        assert (chats.expired(), chats.followed()) == ({"expired": True}, ["deleted"])
 
 
 class Crash(Exception):
