@@ -341,8 +341,11 @@ class Chats:
             self.map.put(key, None)
 
     def expire(self, chat: Chat) -> Written:
-        """Return the record that deletes a conversation, and lists it among the `expired` ones."""
-        return _record(_Deleted(chat.sender, chat.id, has_expired=True))
+        """Return the record that deletes a conversation, and lists it among the `expired` ones.
+
+        One that was asked for as temporary is `followed` too, so that the messages that it has sent end with it.
+        """
+        return _record(_Deleted(chat.sender, chat.id, has_expired=True, is_followed=chat.is_unremembered))
 
     def expired(self) -> dict[str, bool]:
         """Return a batch of the expired conversations that have left something to erase, as whether each mark's was temporary."""

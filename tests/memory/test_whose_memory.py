@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 import uuid
 from contextlib import suppress
 
@@ -18,6 +19,7 @@ from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.client import Place, RemotePlatform
 from aip.documents import view
+from aip.errors import AIPError, NotFound
 from aip.gateway.app import application as gateway
 from aip.memory.store import MemoryStore
 from aip.messaging import chats
@@ -27,9 +29,12 @@ from aip.testing import ScriptedModel, application, tool_call
 
 WORD = re.compile(r"word[0-9a-f]{12}")
 AGENTS = """
+import asyncio
 from dataclasses import dataclass, field
 
 import aip
+
+SUBMIT = []
 
 
 @dataclass
@@ -77,6 +82,9 @@ class Front(aip.Agent):
         *_, how, text = prompt.split()
         if how == "slow":
             yield await ctx.send("noter", {"text": text}, "slow")
+            return
+        if how == "submit":
+            yield await asyncio.to_thread(SUBMIT[0], text)
             return
         memory = ctx.memory("wall" if how == "named" else ctx.principal.id)
         if how == "relation":
@@ -429,16 +437,39 @@ def test_what_a_temporary_chat_adds_ends_with_it(shop, road, monkeypatch):
         forgotten.extend([*held, *(agent for record in records for agent in record.agents)])
         return records, held
 
+    def is_in_sent_message():
+        with suppress(NotFound):
+            sent = (
+                row["message"] for row in shop.platform.messages(limit=200) if row["capability"] == "note"
+            )
+            return any(passing in repr(shop.platform.message(id)) for id in sent)
+        return True
+
     say, (passing, later), forgotten = getattr(shop, road), words(2), []
     assert passing in say("ida", passing, temporary=True)
     key = shop.platform.as_user("ida", app="shop").chat.conversation(shop.conversation)["address"][-32:]
     assert bool(shop.memories_with(passing)) == (road != "chat")
     assert passing not in say("ida", later)
+    assert is_in_sent_message() == (road == "sent")
     monkeypatch.setattr(CheckpointTable, "decide_forget", noted)
     monkeypatch.setattr(chats, "TEMPORARY_S", 0.0)
     until(lambda: any(key in agent for agent in forgotten))
     assert shop.memories_with(passing) == []
     assert shop.memories_with(later)
+    until(lambda: not is_in_sent_message())
+
+
+def test_a_temporary_chat_cannot_submit_a_run_through_a_client(shop, tmp_path):
+    def submit(text):
+        try:
+            return shop.platform.submit(tmp_path / "missing.yaml", {"text": text})
+        except AIPError as error:
+            return refusals.append(error.message) or "Refused."
+
+    sys.modules["whose_agents"].SUBMIT[:], refusals = [submit], []
+    for temporary in (True, False):
+        shop.chat("rae", f"submit {words(1)[0]}", "front", temporary=temporary)
+    assert ["a temporary chat cannot submit" in message for message in refusals] == [True, False]
 
 
 def test_a_temporary_chat_reads_a_lasting_memory_and_cannot_add_to_one(shop):

@@ -98,6 +98,9 @@ class Transport(RunStreams, Protocol):
             StepsDiverged: The new code does not fit what is stored, or the check cannot tell.
             KeyReused: The idempotency key belongs to a different submission.
         """
+        from ...runtime.guard.conversations import check_outside_temporary_chat
+
+        check_outside_temporary_chat()
         check_sent(inputs)
         return self._submit(Path(plan_path), inputs, idempotency_key, by, rank_by, update, force)
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import sys
 from collections.abc import Mapping
 from functools import lru_cache
 
@@ -57,6 +58,16 @@ def own_memory(agent: str, person: str, temporary_chat: str) -> str:
 def may_keep(memory: str, labels: Mapping[str, str]) -> bool:
     """Return whether work with these labels may add to a memory. A temporary chat adds only to those that end with it."""
     return TEMPORARY not in labels or labels[TEMPORARY] == conversation_of(memory)
+
+
+def check_outside_temporary_chat() -> None:
+    """Raise `UsageError` if a client submits a run from a turn that works for a temporary chat."""
+    turns = sys.modules.get("aip.runtime.turns.turn")  # A process without this module has no turn.
+    if turns and (turn := turns.CURRENT.get()) and TEMPORARY in turn.labels:
+        raise UsageError(
+            "nothing was started: a temporary chat cannot submit a run, whose records and memories would outlast it",
+            hint="begin a chat that is not temporary, or do the work with `ctx.call` or `ctx.send`",
+        )
 
 
 @lru_cache(PERSONS_MAX)
