@@ -167,7 +167,7 @@ class StateErasure:
 
 
 def _names_nobody(stored: StoredAgent) -> bool:
-    """Return whether an agent's state was first written for unknown people, or it has such a result."""
+    """Return whether an agent's state was first written by a release that noted no people, or it has such a result."""
     return not stored.owner and (
         stored.all_writers[:1] == ("",) or any(_is_anonymous(key, result) for key, result in _ended(stored))
     )

@@ -36,7 +36,7 @@ from ..runtime.guard.conversations import (
     may_keep,
     owner_name,
 )
-from ..runtime.guard.credential import owner_digest
+from ..runtime.guard.credential import NO_PERSON, owner_digest
 from ..runtime.journal.log import JournalFailed
 from ..runtime.new_message import CHAT
 from ..storage.settings import Home
@@ -660,7 +660,7 @@ def _chats(ctx: Context) -> tuple[str, ...]:
 
 
 def _writer(ctx: Context) -> str:
-    return owner_digest(ctx.principal.id) if turn_of(ctx).is_personal else ""
+    return owner_digest(ctx.principal.id) if turn_of(ctx).is_personal else NO_PERSON
 
 
 def _call_digest(ctx: Context, session: str) -> int:

@@ -219,6 +219,10 @@ def person_of(credential: str) -> str:
         return ""
 
 
+# This stands for the `owner_digest` of work without a person. An earlier release has left that field empty for all work.
+NO_PERSON = "-"
+
+
 @lru_cache(CACHED_MAX)
 def owner_digest(person: str) -> str:
     """Return the digest by which an erasure finds a person's states and results (`actors/shard/erasure.py`). "" stays ""."""
@@ -231,7 +235,7 @@ def writers_of(credential: str) -> tuple[str, ...]:
     An account of the platform's machine is also that of an application, which calls on behalf of anybody.
     """
     own = owner_digest(person_of(credential))
-    return (own, "") if own and is_local(credential, "") else (own,)
+    return (own or NO_PERSON, "") if not own or is_local(credential, "") else (own,)
 
 
 def is_outsider(credential: str) -> bool:

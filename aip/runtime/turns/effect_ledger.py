@@ -15,7 +15,7 @@ from .. import codec, marks
 from ..durable.arguments import digest_of
 from ..durable.key_spellings import rival_keys
 from ..guard.conversations import conversation_key, conversation_owner
-from ..guard.credential import owner_digest, person_of
+from ..guard.credential import NO_PERSON, owner_digest, person_of
 from ..ports import EffectGrant, EffectRequest
 from ..state import effect_table
 from ..state.business_keys import BY_RIVAL
@@ -140,14 +140,14 @@ def asked_by(turn: CellTurn, request: EffectRequest, key: str | None) -> EffectR
         owner = id_of(key, conversation_owner(turn.agent))
         return msgspec.structs.replace(request, person=owner) if turn.is_lifecycle else request
     if turn.is_lifecycle:
-        return request
+        return msgspec.structs.replace(request, owner=NO_PERSON)
     key, offer = key or turn.envelope.idempotency_key, turn.labels.get("offer", "")
     return effect_table.asked_by(request, key, turn.envelope.credential, offer)
 
 
 def owner_of(turn: CellTurn) -> str:
     """Return `EffectRequest.owner` for the records of a turn."""
-    return "" if turn.is_lifecycle else owner_digest(person_of(turn.envelope.credential))
+    return NO_PERSON if turn.is_lifecycle else owner_digest(person_of(turn.envelope.credential)) or NO_PERSON
 
 
 def _callers(turn: CellTurn) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ import msgspec
 
 from ...base.ids import is_standing
 from ..envelope import Envelope
+from ..guard.credential import NO_PERSON
 from ..ports import Act, Attempted
 from ..spending import TOOL_CALLS
 from ..state.act_log import log_key
@@ -52,7 +53,9 @@ def counted(call: Envelope, is_counted: bool) -> Envelope:
 async def count_call(turn: CellTurn, call: str = "") -> bool:
     """Count the turn's own call, or else the `call` that it makes. Return False if an earlier attempt has counted it."""
     cell, incarnation = turn.cell, turn.activation.incarnation
-    log = Attempted(turn.agent, log_key(f"aip.{TOOL_CALLS}", id_of(work_of(turn), call)), turn.envelope.id, 0)
+    log = Attempted(
+        turn.agent, log_key(f"aip.{TOOL_CALLS}", id_of(work_of(turn), call)), turn.envelope.id, 0, NO_PERSON
+    )
     if await turn.unless_fenced(cell.checkpoints.read_acts(turn.agent, incarnation, log.key)):
         return False
     if due := beyond_own_call(turn, {TOOL_CALLS: 1}):

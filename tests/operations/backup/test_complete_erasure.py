@@ -135,6 +135,7 @@ def test_her_declared_agent_loses_what_others_have_caused_there():
             for capability in ("ship", "fee", "sample", "note"):
                 platform.call(agent, capability, move)
         platform.call("shop.profile/4711", "move", MOVE, idempotency_key="1")
+        platform.call("shop.order/B2", "write", oak)  # This release's work for no person is not listed.
         done, later = platform.send(hers, MOVE, "charge"), platform.call(hers, "defer", MOVE)
         while platform.message(done)["state"] != "done":
             time.sleep(0.05)
