@@ -28,8 +28,8 @@ from aip.memory.persons import Mentions
 from aip.runtime import codec
 from aip.runtime.guard.conversations import conversation_owner, is_of
 from aip.runtime.guard.credential import owner_digest
-from aip.runtime.ports import WRITERS_MAX
-from aip.runtime.state import act_log, effect_record, effect_table
+from aip.runtime.ports import WRITERS_MAX, EffectGrant
+from aip.runtime.state import act_log, effect_table
 from aip.runtime.state.agent_store import StoredAgent
 from aip.runtime.state.checkpoint import CheckpointTable
 from aip.runtime.state.doubt import person_digest
@@ -176,7 +176,7 @@ def _names_nobody(stored: StoredAgent) -> bool:
 def _is_anonymous(key: str, result: bytes) -> bool:
     if key.startswith(act_log.PREFIX):
         return act_log.erased(result, "") != result and act_log.erased(result, None) != result
-    record = effect_record.of_ended(result, False)
+    record = effect_table.read(EffectGrant("done", result))
     # Counters and marks lie among the records, and the claim of a business key knows its person.
     has_result = record.result is not result and record.result != codec.NIL and BUSINESS not in key
     return has_result and not (record.request.owner or record.request.person)

@@ -125,9 +125,8 @@ class Context:
         Raises:
             UsageError: No part is given, or a part is empty or has another type.
         """
-        from ..runtime.durable.key_spellings import noted_text
+        from ..runtime.durable.key_spellings import is_too_long, noted_text
         from ..runtime.state.repeat_table import business_text
-        from ..runtime.turns.once import is_too_long
 
         text = noted_text(parts, business_text, self._turn.keys.hidden_rivals)
         if is_too_long(parts):

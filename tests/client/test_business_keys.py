@@ -546,7 +546,7 @@ def test_a_new_key_or_value_has_a_limit_and_a_stored_one_is_still_found(office, 
         ]
 
     with monkeypatch.context() as unlimited:
-        for module in ("runtime.turns.once", "runtime.turns.handling", "messaging.message_limits"):
+        for module in ("runtime.durable.key_spellings", "runtime.turns.handling", "messaging.message_limits"):
             unlimited.setattr(f"aip.{module}.KEY_CHARS_MAX", 10**6)
         answers = [use() for use in uses("a" * 3_000)]
     assert [use() for use in uses("a" * 3_000)] == answers

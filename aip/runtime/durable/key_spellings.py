@@ -16,6 +16,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from urllib.parse import unquote
 
 from ..marks import TIME
+from ..new_message import KEY_CHARS_MAX
 from ..state.repeat_table import business_text, in_utc, key_text
 
 _ODD_HOURS = (-9.5, -3.5, -2.5, 3.5, 4.5, 5.5, 5.75, 6.5, 8.75, 9.5, 10.5, 12.75, 13.75)
@@ -41,6 +42,11 @@ def rivals(
         text_of([_in_utc(part, zero) if isinstance(part, str) else part for part in parts])
         for zero in ("", "Z")
     )
+
+
+def is_too_long(parts: Sequence[object]) -> bool:
+    """Return whether a value is too long for a new business key. One that an earlier release has stored is still found."""
+    return sum(len(part) for part in parts if isinstance(part, str)) > KEY_CHARS_MAX
 
 
 def noted_text(

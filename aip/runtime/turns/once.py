@@ -32,7 +32,7 @@ from .. import codec
 from ..backoff import Backoff
 from ..delivery.calls import RECEIPTS
 from ..durable.arguments import digest_of
-from ..durable.key_spellings import as_instant, rival_texts, rivals, spellings
+from ..durable.key_spellings import as_instant, is_too_long, rival_texts, rivals, spellings
 from ..guard.approval import in_durable_work
 from ..guard.credential import is_outsider
 from ..guard.question import decode_answers
@@ -128,11 +128,6 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
         by=tuple(terms.once_per),
         is_too_long=is_too_long(parts),
     )
-
-
-def is_too_long(parts: Sequence[object]) -> bool:
-    """Return whether a value is too long for a new business key. One that an earlier release has stored is still found."""
-    return sum(len(part) for part in parts if isinstance(part, str)) > KEY_CHARS_MAX
 
 
 def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Request:
