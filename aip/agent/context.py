@@ -126,10 +126,12 @@ class Context:
         Raises:
             UsageError: No part is given, or a part is empty or has another type.
         """
-        from ..runtime.durable.key_spellings import noted_text
+        from ..runtime.durable.key_spellings import is_too_long, noted_text
         from ..runtime.state.repeat_table import business_text
 
         text = noted_text(parts, business_text, self._turn.keys.hidden_rivals)
+        if is_too_long(parts):
+            self._turn.keys.long_values += (text,)
         return f"{ids.ONCE}{name and check_once_name(name)}/{text}"
 
     @property

@@ -36,7 +36,7 @@ from ..runtime.guard.conversations import (
     may_keep,
     owner_name,
 )
-from ..runtime.guard.credential import owner_digest
+from ..runtime.guard.credential import NO_PERSON, owner_digest
 from ..runtime.journal.log import JournalFailed
 from ..runtime.new_message import CHAT
 from ..storage.settings import Home
@@ -146,6 +146,7 @@ class Erased(TypedDict):
 
     erased: int
     doubtful: int  # The number of entries that may refer to the person but were kept.
+    anonymous: int  # The number of other entries of a shared memory that name neither a person nor a writer.
     erased_items: list[Listed]  # Filled only in a dry run.
     doubtful_items: list[Listed]
 
@@ -557,6 +558,9 @@ class Memory(Agent):
         return {
             "erased": len(erasure.gone),
             "doubtful": len(doubtful),
+            "anonymous": 0
+            if owner_of_memory(self._address) or conversation_owner(self._address)
+            else erasure.anonymous,
             "erased_items": [_listed(entry) for entry in gone[:LISTED_MAX]],
             "doubtful_items": [_listed(entry) for entry in doubtful[:LISTED_MAX]],
         }
@@ -656,7 +660,7 @@ def _chats(ctx: Context) -> tuple[str, ...]:
 
 
 def _writer(ctx: Context) -> str:
-    return owner_digest(ctx.principal.id) if turn_of(ctx).is_personal else ""
+    return owner_digest(ctx.principal.id) if turn_of(ctx).is_personal else NO_PERSON
 
 
 def _call_digest(ctx: Context, session: str) -> int:

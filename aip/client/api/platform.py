@@ -100,6 +100,9 @@ class Transport(RunStreams, Protocol):
             StepsDiverged: The new code does not fit what is stored, or the check cannot tell.
             KeyReused: The idempotency key belongs to a different submission.
         """
+        from ...runtime.guard.conversations import check_outside_temporary_chat
+
+        check_outside_temporary_chat()
         check_sent(inputs)
         if finish_old and not update:
             raise UsageError("`finish_old` is an option of an update", hint="pass update=True too")

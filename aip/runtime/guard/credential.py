@@ -123,6 +123,8 @@ class Credentials:
         self._epoch = epoch
         self._key = key
         self._salts = hashlib.blake2s(key=hmac.digest(key, b"aip audit salts\x01", "sha256"), digest_size=16)
+        # This key encrypts the secrets in transcripts (`transcripts/sealed_secrets.py`).
+        self.records_key = hmac.digest(key, b"aip records\x01", "sha256")
         self._of_owner = Credential(Claims(owner, (OWNER_ROLE,)))
         self._verified: dict[str, Credential] = {}
         # The cache of issued credentials. Claims are encoded in the key, since Python would treat 1 and True as equal.
@@ -217,6 +219,10 @@ def person_of(credential: str) -> str:
         return ""
 
 
+# This stands for the `owner_digest` of work without a person. An earlier release has left that field empty for all work.
+NO_PERSON = "-"
+
+
 @lru_cache(CACHED_MAX)
 def owner_digest(person: str) -> str:
     """Return the digest by which an erasure finds a person's states and results (`actors/shard/erasure.py`). "" stays ""."""
@@ -229,7 +235,7 @@ def writers_of(credential: str) -> tuple[str, ...]:
     An account of the platform's machine is also that of an application, which calls on behalf of anybody.
     """
     own = owner_digest(person_of(credential))
-    return (own, "") if own and is_local(credential, "") else (own,)
+    return (own or NO_PERSON, "") if not own or is_local(credential, "") else (own,)
 
 
 def is_outsider(credential: str) -> bool:

@@ -32,7 +32,7 @@ from .. import codec
 from ..backoff import Backoff
 from ..delivery.calls import RECEIPTS
 from ..durable.arguments import digest_of
-from ..durable.key_spellings import as_instant, rival_texts, rivals, spellings
+from ..durable.key_spellings import as_instant, is_too_long, rival_texts, rivals, spellings
 from ..guard.approval import in_durable_work
 from ..guard.credential import is_outsider
 from ..guard.question import decode_answers
@@ -126,7 +126,7 @@ def of_call(turn: CellTurn, spec: Capability | None, terms: Terms) -> Request:
         spellings=tuple(others),
         rivals=rivals(parts),
         by=tuple(terms.once_per),
-        is_too_long=sum(len(part) for part in parts if isinstance(part, str)) > KEY_CHARS_MAX,
+        is_too_long=is_too_long(parts),
     )
 
 
@@ -145,6 +145,7 @@ def of_effect(turn: CellTurn, effect: str, key: str, arguments: bytes) -> Reques
         rivals=rival_texts(value, turn.keys.hidden_rivals),
         effect=effect,
         effect_arguments=arguments,
+        is_too_long=value in turn.whole.keys.long_values or value in turn.keys.long_values,
     )
 
 
