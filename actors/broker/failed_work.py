@@ -110,8 +110,9 @@ class FailedWork:
             if progress.state in UNANSWERED:
                 id = (await self._continued(project, id, self._again(project, id, budget, False))).id
             elif progress.state in WAITING and not progress.before:
-                # Its waits stay open until the attempt shows which of them it still needs.
-                await project.commit(project.messages.resume(id, self._broker.clock()))
+                # Nobody must decide a request that may be outdated. The attempt repeats those that it still needs.
+                waits = tuple(wait for wait in progress.waits if wait.kind != "approval")
+                await project.commit(project.messages.resume(id, self._broker.clock(), waits=waits))
                 project.delivery.serve(message.line)
         return views.shown(project.messages, id)
 

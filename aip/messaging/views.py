@@ -169,6 +169,8 @@ def row(
         if row_id == id
     )
     (wait, asked), sender = next(matches), message.sender
+    # The work that a chat has sent is done for the chat's person.
+    person = person_of(message.credential) if message.chat else ""
     fields = {
         **shown_of(asked),
         "question": asked.question,
@@ -178,7 +180,9 @@ def row(
         "message": message.id,
         "expires_at_s": wait.due_at,
         "project": message.tenant,
-        "requested_by": name_of_key(sender.removeprefix("client/")) if sender.startswith("client/") else "",
+        "requested_by": name_of_key(sender.removeprefix("client/"))
+        if sender.startswith("client/")
+        else person,
         "since_s": wait.asked_at,
         "mine": is_mine,
         "sender": "" if sender.startswith("client/") else name_in_plan(sender) or plain_type(sender),

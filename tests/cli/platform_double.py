@@ -253,7 +253,7 @@ class Double:
     ) -> None:
         self.acts.append(("decide", run_id, task, approve, comment, *([] if answer is None else [answer])))
 
-    def inbox(self, **filters: Any) -> list[Any]:
+    def inbox(self, **options: Any) -> list[Any]:
         return []
 
     def approvals(

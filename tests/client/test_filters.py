@@ -67,7 +67,7 @@ async def test_each_method_of_each_client_refuses_it(shop, home, web, unknown):
     remote = RemotePlatform(Place("http://localhost", key), transport=web._transport)
     staff = shop.as_user(7, app="sieve", role="approver")
     needed = {"rehearse": [home.parent / "app" / "plan.yaml"], "upgrade": [home.parent / "app"]}
-    needed |= {"decide_inbox": ["deny"]}
+    needed |= {"decide_inbox": ["deny"], "redo_messages": ["amount"]}
     assert len(list(filters_of(shop))) >= 7
     async with aip.AsyncPlatform(home) as awaited:
         for client in shop, remote, staff, awaited:
@@ -111,6 +111,7 @@ def test_each_command_refuses_it(shop, home, unknown):
             if option.name in FILTERS and words != (ERASE,) and not isinstance(option.type, click.Choice):
                 needed = ["--out", str(home.parent / "export.jsonl")] if words == ("audit", "export") else []
                 needed += ["--not-happened"] * (words == ("inbox", "resolve"))
+                needed += ["--from", "amount"] * (words == ("messages", "redo"))
                 done, tried = typed(home, *words, *needed, option.opts[0], unknown), tried + 1
                 assert done.exit_code == 2, (words, done.output)
                 assert names_the_known_ones(done.stderr), (words, done.output)

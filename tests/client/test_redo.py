@@ -110,6 +110,16 @@ class Desk(aip.Agent):
             await ctx.effect("fee", pay, id, usd)
         return usd
 
+    @aip.capability
+    async def noted(self, id: str, ctx: aip.Context) -> int:
+        usd = look_up(id)
+        await ctx.effect("hold", book, "hold", id)
+        return usd
+
+    @aip.capability(durable=True)
+    async def after_a_note(self, id: str, ctx: aip.Context) -> None:
+        await ctx.call("desk/till", "payout", {"id": id, "usd": await ctx.call("desk/judge", "noted", {"id": id})})
+
     @aip.capability(durable=True)
     async def triaged(self, id: str, ctx: aip.Context) -> None:
         usd = await ctx.call("desk/judge", "judge", {"id": id})
@@ -258,17 +268,21 @@ def test_one_command_redoes_the_claims_that_wait_with_a_wrong_amount(shop):
     shop.sent("buggy", "a3", 0, "failed")
     wrong, chosen = shop.asked(claims["a1"], 300), ("--agent", "help.desk", "--since", "1h")
     shop.says("a1", 250), shop.says("a2", 300)
-    unchanged = shop.asked(claims["a2"], 300)
 
     shown = shop.command("messages", "redo", "--from", "amount", *chosen, "--dry-run")
     assert f"{claims['a1']}  asks again amount, desk.payout\n" in shown.output
     assert "2 messages to redo" in shown.output
     assert "add --yes" in shop.command("messages", "redo", "--from", "amount", *chosen).output
     assert shop.acts("a1", ["read"]) == ["read"]
+    assert (
+        "has no step 'amont'" in shop.command("messages", "redo", "--from", "amont", *chosen, "--yes").output
+    )
 
     done = shop.command("messages", "redo", "--from", "amount", *chosen, "--yes", "--comment", "old tariff")
     assert (done.exit_code, done.output.count("  redone\n")) == (0, 2), done.output
-    for approval in shop.asked(claims["a1"], 250, besides=wrong), unchanged:
+    with pytest.raises(NotFound):
+        shop.decide_approval(wrong, True)
+    for approval in shop.asked(claims["a1"], 250, besides=wrong), shop.asked(claims["a2"], 300):
         shop.decide_approval(approval, True)
     assert [shop.wait(id) for id in claims.values()] == [250, 300]
     assert (shop.acts("a1"), shop.acts("a2")) == (["pay 250"], ["pay 300"])
@@ -391,6 +405,15 @@ def test_a_call_that_has_acted_does_not_act_again_whatever_a_person_calls_it(sho
         with pytest.raises(aip.AIPError, match="as a read" if reads else "other arguments"):
             shop.wait(message)
         assert shop.acts(id) == ["pay 13"]
+
+
+def test_a_call_that_has_acted_does_not_pass_its_old_answer_off_as_a_new_one(shop):
+    message = shop.sent("after_a_note", "g3", 50, "held")
+    shop.says("g3", 70)
+    shop.redone("noted", message, reads=["noted"])
+    with pytest.raises(aip.AIPError, match="as a read"):
+        shop.wait(message)
+    assert shop.acts("g3") == ["hold"]
 
 
 def test_a_model_is_asked_again_in_its_own_work_and_as_a_callee(shop):

@@ -119,6 +119,27 @@ async def with_a_fallback(ctx):
         return await ctx.effect("pay otherwise", note, "paid otherwise")
 
 
+async def read_or(fallback):
+    try:
+        return await read()
+    except asyncio.CancelledError:
+        if fallback:
+            return fallback
+        raise ConnectionError from None
+
+
+async def catching_its_end(ctx, fallback="nothing"):
+    await ctx.effect("pay", note, "paid")
+    return await ctx.step("rate", read_or, fallback)
+
+
+async def failing_at_its_end(ctx):
+    try:
+        return await catching_its_end(ctx, None)
+    except ConnectionError:
+        return await ctx.effect("pay otherwise", note, "paid otherwise")
+
+
 async def in_a_callee(ctx):
     try:
         return await ctx.call("clerk/a", "pay", {})
@@ -136,7 +157,7 @@ class Clerk(aip.Agent):
     "program",
     [
         after_an_effect, in_a_thread, beside_an_effect, in_a_group, around_an_effect, around_a_step, around_a_clean_up,
-        around_a_timer, with_a_fallback, in_a_callee,
+        around_a_timer, with_a_fallback, catching_its_end, failing_at_its_end, in_a_callee,
     ],
 )  # fmt: skip
 async def test_a_hung_step_is_tried_again_and_no_effect_is_repeated(program, monkeypatch):

@@ -59,7 +59,7 @@ Violation = tuple[Path, str]
 _ONLY_TYPE = frozenset({"type", "title", "description", "default"})
 _COMBINING = frozenset({"allOf", "anyOf", "oneOf", "not", "if"})
 _DEPENDING = frozenset({"dependencies", "dependentRequired", "dependentSchemas"})
-_UNEVALUATED = {dict: "unevaluatedProperties", list: "unevaluatedItems"}
+_UNEVALUATED: dict[type, str] = {dict: "unevaluatedProperties", list: "unevaluatedItems"}
 _TYPES: dict[str, tuple[type, ...]] = {
     "string": (str,),
     "integer": (int,),

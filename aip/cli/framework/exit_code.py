@@ -84,6 +84,7 @@ OF_ERROR: dict[str, ExitCode] = {
     "agent.failed": _X.FAILED,
     "effect.failed": _X.FAILED,
     "effect.in_doubt": _X.FAILED,
+    "effect.outage": _X.FAILED,
     "effects.invalid": _X.PLAN_INVALID,
     "settings.invalid": _X.USAGE,
     "state.corrupt": _X.NOT_VERIFIED,

@@ -7,6 +7,7 @@ may be repeated.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -41,8 +42,11 @@ class Redoing:
         reads = (reads,) if isinstance(reads, str) else tuple(reads)
         if len(reads) > READS_MAX or not all(isinstance(name, str) and name for name in (step, *reads)):
             raise UsageError(
-                f"`step` and at most {READS_MAX} `reads` must be names of steps, of which none is empty"
+                f"`step` and at most {READS_MAX} `reads` must be names of steps, of which none is empty",
+                hint='write a step\'s number as a text, such as "3"',
             )
+        if isinstance(result, float) and not math.isfinite(result):
+            raise UsageError(f"a result must be JSON, which has no {result}")
         if (size_bytes := len(codec.encode(result := codec.as_json(result)))) > RESULT_BYTES_MAX:
             raise UsageError(f"the result is too large: {size_bytes:,} bytes, limit {RESULT_BYTES_MAX:,}")
         self._session, self._order, self._dry_run = session, Order(step, result, reads), bool(dry_run)
@@ -63,7 +67,7 @@ class Redoing:
                 views.append(await self._message(id))
             except AIPError as error:
                 items |= {id: _item(id, None, error)} if named else {}
-        plans = await self._plans()
+        plans, missing = await self._plans(), None
         transcripts = await session.blocking(plans.of_messages, views)
         for id, sender in ((view["message"], view["sender"]) for view in views):
             plan = None
@@ -81,6 +85,10 @@ class Redoing:
             except AIPError as error:
                 if named or not isinstance(error, NoSuchStep | Denied):
                     items[id] = _item(id, plan, error)
+                elif isinstance(error, NoSuchStep) and (missing is None or id in transcripts):
+                    missing = error
+        if missing and not items:
+            raise NoSuchStep(f"no selected message has that step; for example, {missing.message}")
         return {"dry_run": self._dry_run, "items": [*items.values()], "more": more}
 
     async def task(self, run: str, task: str, current_code: bool) -> Redone:

@@ -58,7 +58,8 @@ class RedoPlans:
         """Raises `NoSuchStep`, or `UsageError` if the work cannot be redone from the step."""
         if (recorded := self._recorded([transcript] if transcript else ())) is None:
             raise NoSuchStep(
-                "the work has no recorded steps", hint="only durable work that has begun can be redone"
+                "the work has no recorded steps",
+                hint="only durable work that has begun can be redone; for a child plan, name the task in its own run",
             )
         return self._planner.plan(recorded)
 

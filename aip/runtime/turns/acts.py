@@ -45,6 +45,7 @@ from ..approval_deadlines import expire_in_time
 from ..durable.open_calls import OpenCall
 from ..durable.state_marks import Stored, memory_of
 from ..envelope import Envelope, Kind, postponed
+from ..guard.approval import REDONE
 from ..ports import Act, Attempted
 from ..state.act_log import EarlierActs, log_key
 from ..state.repeat_table import BEGIN_ANEW, KEYLESS, Fact, Repeat, Verdict, id_of, is_derived, judge
@@ -307,7 +308,9 @@ class Acts:
 
     async def failed(self, error: BaseException) -> bytes:
         """End an attempt with `error`, unless it has diverged from one that succeeded. Then return that attempt's answer."""
-        if isinstance(error, StepsDiverged) and self.earlier.answer and self._turn.stopped is None:
+        # A caller that was redone wants a new answer, and would take the earlier one for that.
+        may_stand = self.earlier.answer and self._turn.stopped is None and REDONE not in self._turn.labels
+        if isinstance(error, StepsDiverged) and may_stand:
             return self.earlier.answer
         while self.committing is not None and not (self.writes_ahead or self.committing.done()):
             await asyncio.wait([self.committing])  # The log must show whether that update was made.

@@ -54,11 +54,16 @@ class StepWatch:
 
     def __enter__(self) -> StepWatch:
         self._alarm = self._loop.call_later(self._slow_s, self._look)
+        self._cancellations = _cancellations()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._alarm.cancel()
         self._turn.cell.services.slow_steps.pop(self, None)
+        # A function may catch the cancellation that ends its attempt. What it then returns or raises is not the step's outcome.
+        is_caught = kind is not asyncio.CancelledError and _cancellations() > self._cancellations
+        if is_caught and self._turn.stopped is not None:
+            raise asyncio.CancelledError
 
     def queued(self, function: Callable[[], Any]) -> Callable[[], Any]:
         """Return `function` for a thread. The wait for that thread is not the step's own time."""
@@ -116,6 +121,10 @@ class StepWatch:
         step = self.view()
         place = f" ({step['where']})" if step["where"] else ""
         return f"the step {step['step']} of {step['agent']}.{step['capability']}{place} has not returned for {own_s:.0f} s"
+
+
+def _cancellations() -> int:
+    return task.cancelling() if (task := asyncio.current_task()) else 0
 
 
 def _is_within_act(slot: Slot) -> bool:
