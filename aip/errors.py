@@ -391,15 +391,22 @@ class Outage(EffectFailed):
     """
 
     code = "effect.outage"
-    default_hint = "a message or a task waits for the service by itself; repeat a direct call later"
+    default_hint = (
+        "repeat a direct call later; a message or a task waits for the service by itself, unless an enclosing effect may have "
+        "acted: then give its capability `durable=True` in place of `effect=True`"
+    )
 
     def __init__(
-        self, service: str, why: str = "", *, retry_after_s: float | None = None, hint: str = ""
+        self, service: str, why: str = "", *, retry_after_s: float | str | None = None, hint: str = ""
     ) -> None:
         if not (isinstance(service, str) and 0 < len(service) <= SERVICE_CHARS_MAX):
             raise UsageError(
                 f"Outage({service!r:.40}): expected the name of a service, of 1 to {SERVICE_CHARS_MAX} characters"
             )
+        if (
+            isinstance(retry_after_s, str) and retry_after_s.isdecimal()
+        ):  # The header `Retry-After` is a text.
+            retry_after_s = float(retry_after_s)
         if retry_after_s is not None and not (isinstance(retry_after_s, int | float) and retry_after_s >= 0):
             raise UsageError(
                 f"Outage(retry_after_s={retry_after_s!r:.40}): expected a number of seconds, or None"

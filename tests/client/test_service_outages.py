@@ -3,6 +3,7 @@
 import socket
 import threading
 import time
+from contextlib import nullcontext
 
 import pytest
 from click.testing import CliRunner
@@ -11,7 +12,7 @@ import aip
 from aip.actors.records import left_effects
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
-from aip.errors import UsageError
+from aip.errors import Denied, UsageError
 from aip.messaging import retries
 from aip.runtime import outages
 from aip.runtime.backoff import Backoff
@@ -43,6 +44,21 @@ class Clerk(aip.Agent):
     @aip.capability(durable=True)
     async def settle(self, order: str, ctx: aip.Context) -> str:
         return await ctx.effect("pay", pay, order, key=ctx.once(order))
+
+    @aip.capability(durable=True)
+    async def guarded(self, order: str, handles: bool, ctx: aip.Context) -> str:
+        try:
+            with ctx.handling(aip.Outage) if handles else nullcontext():
+                return await ctx.effect("pay", pay, order, key=ctx.once(order))
+        except aip.EffectFailed:
+            return "declined"
+        finally:
+            await ctx.effect("release", paid.append, f"released {order}")
+
+    @aip.capability(effect=True, verify=lambda order, usd: aip.Happened("found"))
+    def wire(self, order: str, usd: int) -> str:
+        paid.append(order)
+        raise TimeoutError
 
     @aip.capability(durable=True)
     async def slow(self, ctx: aip.Context) -> None:
@@ -101,6 +117,29 @@ def test_messages_and_chat_turns_wait_for_a_service_that_status_names():
         assert ["".join(app.wait_for(id)["answer"]) for id in ids] == ["receipt", "It is refunded."]
         assert (sorted(paid), len(writer.requests)) == (["A1", "B2"], 2)
         assert not any("outages" in row for row in platform.status()["backlog"])
+
+
+def test_durable_code_reacts_to_an_outage_only_if_it_asks_to():
+    with application(plan=plan()) as app:
+        waits, turns = (
+            app.platform.send(f"shop.clerk/{order}", {"order": order, "handles": order == "B2"}, "guarded")
+            for order in ("A1", "B2")
+        )
+        assert app.platform.wait(turns) == "declined"
+        assert (app.wait_for(waits, "scheduled")["failures"], paid) == (0, ["released B2"])
+        is_back.set()
+        assert (app.platform.wait(waits), paid) == ("receipt", ["released B2", "A1", "released A1"])
+
+
+def test_a_payment_that_a_look_up_finds_stays_in_its_sum():
+    total = {"of": "args.usd", "by": "project"}
+    cap = {"name": "cap", "capability": "wire", "total": total, "when": "total > 15", "then": "deny"}
+    with application(plan=plan(rules=[cap])) as app:
+        first, second = ({"order": order, "usd": 10} for order in ("A1", "B2"))
+        assert app.platform.wait(app.platform.send("shop.clerk/a", first, "wire")) == "found"
+        with pytest.raises(Denied):
+            app.platform.wait(app.platform.send("shop.clerk/a", second, "wire"))
+    assert paid == ["A1"]
 
 
 def test_a_tool_server_that_refuses_the_connection_has_an_outage():

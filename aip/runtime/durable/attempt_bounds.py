@@ -6,7 +6,7 @@ from ...errors import AIPError, BudgetExceeded, DeadlineExceeded, Killed, Undeli
 from ..envelope import Envelope
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims
-from ..outages import outside_cause
+from ..outages import outside_cause, service_away
 from ..transcripts import trace_context
 from ..transcripts.transcript import ENDS_THE_ATTEMPT, Origin, State, StepsLost, Transcript, Work
 from ..waits import WAITS
@@ -36,6 +36,9 @@ def ends_attempt(error: AIPError, turn: RecordedTurn, writer: EntryWriter) -> bo
         return True
     # Like a kill order, a lapsed lease must not set off the code's compensations.
     if error.code == "refused.lease":
+        return True
+    # Nor must an outage, which the work waits out.
+    if error.code.startswith("effect.") and service_away(error):
         return True
     # `BudgetExceeded` is exempt from ending the attempt: the refused call did not run, so the code can safely continue.
     return (

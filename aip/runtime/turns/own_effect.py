@@ -119,6 +119,9 @@ class OwnEffect:
         self._caller = asyncio.current_task()
         self._try = Try("" if idempotent else self._key)
         self.is_verified = False  # Whether a `verify=` function is asked before a person.
+        self.follows_own_try = (
+            False  # Whether this attempt at the call has begun the action, maybe before a look-up.
+        )
         # This turns what the action's thread returns into the effect's result, or raises.
         self.late_result: Callable[[Any], Any] = lambda returned: returned
 
@@ -264,7 +267,8 @@ class OwnEffect:
 
     async def _recorded(self, record: Record, decision: Decision) -> Any:
         """Answer the request from `record`. Another request may have made it since the look-up, so take back the sums."""
-        for review in (self._review, self._turn.review if self._request.is_call else None):
+        is_counted_twice = self._request.is_call and not self.follows_own_try
+        for review in (self._review, self._turn.review if is_counted_twice else None):
             if review is not None:
                 await review.note_done_before()
         if decision.step is Step.REFUSE:
@@ -312,7 +316,7 @@ class OwnEffect:
 
     async def _act(self, action: Callable[[], Any], timeout_s: float | None) -> Any:
         """Run the action, and record its outcome."""
-        turn, handled = self._turn, sys.exception()
+        turn, handled, self.follows_own_try = self._turn, sys.exception(), True
         try:
             with (
                 self._try.acting(),
@@ -598,8 +602,12 @@ async def of_capability(
             raise UsageError("it has files")
         return result
 
+    tries: list[OwnEffect] = []
+
     def perform() -> Awaitable[Any]:
         effect = of_call(turn, name)
+        effect.follows_own_try = any(earlier.follows_own_try for earlier in tries)
+        tries.append(effect)
         effect.is_verified, effect.late_result = look_up is not None, without_turn
         return effect.run(
             action, spec.timeout_s if spec else None, turn.review.note_raised if turn.review else None
