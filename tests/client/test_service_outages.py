@@ -170,7 +170,7 @@ def test_a_thread_that_outlasts_its_platform_keeps_its_doubt_from_being_freed(tm
         platform.wait(id)
 
 
-@pytest.mark.parametrize("arguments", [{"service": ""}, {"service": "bank", "retry_after_s": "30"}])
+@pytest.mark.parametrize("arguments", [{"service": ""}, {"service": "bank", "retry_after_s": "soon"}])
 def test_an_outage_needs_a_name_and_a_number_of_seconds(arguments):
     with pytest.raises(UsageError, match="expected"):
         aip.Outage(**arguments)
