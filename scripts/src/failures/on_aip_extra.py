@@ -11,13 +11,9 @@ _IDEMPOTENT = Cure(
     "`idempotent=True`", [("key=ctx.once(reference))", "key=ctx.once(reference), idempotent=True)")]
 )
 _CHECK = "    answer.raise_for_status()\n"
-_CATCH = "        except aip.EffectFailed:  # Otherwise"
 _OUTAGE = Cure(
     "`aip.Outage`",
-    [
-        (_CHECK, f'    if answer.status_code == 503:\n        raise aip.Outage("bank")\n{_CHECK}'),
-        (_CATCH, f"        except aip.Outage:\n            raise\n{_CATCH}"),
-    ],
+    [(_CHECK, f'    if answer.status_code == 503:\n        raise aip.Outage("bank")\n{_CHECK}')],
 )
 PROGRAMS = (
     Program(

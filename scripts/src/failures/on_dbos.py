@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from .extra_scenarios import CHANGED_AMOUNT, READS_THE_TOTAL
-from .peer_environment import MCP_ERROR_ENDS_CHAT, RENAMED_FIELD, peer_host
+from .peer_environment import LOOK_UP, MCP_ERROR_ENDS_CHAT, RENAMED_FIELD, peer_host
 from .systems import Cure, Host, Program, System
 
 
@@ -54,7 +54,13 @@ MANAGER = Program(
         "renamed field": RENAMED_FIELD,
     },
     cures={
-        2: Cure("`max_recovery_attempts=0`", _option("workflow", "payment", "max_recovery_attempts=0")),
+        **dict.fromkeys(
+            (2, 3, 4),
+            Cure(
+                "a look-up in a step with retries",
+                [*LOOK_UP, *_option("step", "pay", "retries_allowed=True")],
+            ),
+        ),
         7: Cure(
             '`workflow_id_reuse_policy="reject"`',
             [("SetWorkflowID(key)", 'SetWorkflowID(key, workflow_id_reuse_policy="reject")')],

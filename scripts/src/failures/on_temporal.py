@@ -16,7 +16,7 @@ from bench_rows.peers import TEMPORAL, PeerFailed
 from aip.actors.launch.ray_head import free_port
 
 from .extra_scenarios import CHANGED_AMOUNT, READS_THE_TOTAL
-from .peer_environment import MCP_ERROR_ENDS_CHAT, RENAMED_FIELD, peer_host
+from .peer_environment import LOOK_UP, MCP_ERROR_ENDS_CHAT, RENAMED_FIELD, peer_host
 from .systems import Cure, Host, Program, System
 from .trial import START_TIMEOUT_S, until
 
@@ -79,9 +79,6 @@ _IMPORT = (
     "from temporalio import ",
     "import temporalio.common\nimport temporalio.exceptions\nfrom temporalio import ",
 )
-_ONE_ATTEMPT = Cure(
-    "`maximum_attempts=1`", [_IMPORT, ("=ATTEMPT_TIMEOUT,", f"=ATTEMPT_TIMEOUT, retry_policy={_ONCE},")]
-)
 _NO_REUSE = Cure("an ID reuse policy", [_IMPORT, ("id=key,", f"id=key, {_IF_FAILED},")])
 _PAY_BY_INVOICE = f"""    client, queue = temporalio.activity.client(), temporalio.activity.info().task_queue
     try:
@@ -102,7 +99,7 @@ MANAGER = Program(
         "renamed field": RENAMED_FIELD,
     },
     cures={
-        **dict.fromkeys((2, 3, 4), _ONE_ATTEMPT),
+        **dict.fromkeys((2, 3, 4), Cure("a look-up in the activity", LOOK_UP)),
         **dict.fromkeys((6, 7, 19), _NO_REUSE),
         11: Cure(
             "`workflow.patched`",

@@ -17,6 +17,11 @@ RENAMED_FIELD = [
     ("balance", "credit"),
     ("    credit: int = 0\n", "    credit: int = 0\n    late_fees: int = 0\n"),
 ]
+# The same look-up that AIP's `verify` gets, which each attempt makes before it pays.
+_PAID = (
+    '    if await peer_bank.post("/find", key=idempotency_key()):\n        return f"paid {amount} to {to}"\n'
+)
+LOOK_UP = [(head := "async def pay(to: str, amount: int) -> str:\n", head + _PAID)]
 MCP_ERROR_ENDS_CHAT = [('id="contractors"', 'id="contractors", tool_error_behavior="error"')]
 
 

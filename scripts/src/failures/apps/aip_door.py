@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -84,6 +84,8 @@ async def start(flow: str, key: str, *arguments: Any) -> None:
 
 async def status(key: str) -> dict[str, Any]:
     message = await message_of(key)
+    if slow := [step for step in message.get("slow_steps", ()) if step["timeout_s"] > step["age_s"] + 60]:
+        return {"state": "held", "reason": f"the step {slow[0]['step']} is listed as slow"}
     if message["state"] != "held":
         error = message["error"] and f"{message['error']['code']}: {message['error']['message']}"
         return {
@@ -116,7 +118,13 @@ async def resolve(key: str, has_happened: bool) -> None:
 
 
 async def retry(key: str) -> None:
-    remember(key, (await platform.retry_message((await message_of(key))["message"]))["message"])
+    message = await message_of(key)
+    if message["state"] == "working":
+        await platform.cancel_message(message["message"])
+        if clean_up := (await message_of(key)).get("clean_up"):
+            with suppress(aip.AIPError):
+                await platform.wait(clean_up["message"])
+    remember(key, (await platform.retry_message(message["message"]))["message"])
 
 
 async def approve(key: str) -> None:
