@@ -593,6 +593,7 @@ class ActiveRun:
         # Polling misses short calls. A passivation that has just begun must stop, or the call's spending would be dropped.
         self._busy_at_s, self.driver.over = time.monotonic(), False
         deadline = envelope.deadline or time.time() + self.site.limits.call_timeout_s
+        priority = spec.priority if (spec := self.plan.agents.get(agent)) else ""
         return msgspec.structs.replace(
             envelope,
             id=self.cell.new_id(),
@@ -613,7 +614,7 @@ class ActiveRun:
             # `chain` lists the calling agents, so it must stay empty for a person's call. Otherwise the agent's questions would
             # get different ids, since they are computed differently for calls by agents.
             chain=(*envelope.chain, envelope.recipient) if envelope.chain else (),
-            labels=(*conditions, *passed_labels(envelope, self.plan, agent)),
+            labels=(*conditions, *passed_labels(envelope, self.plan.labels, agent, priority)),
             incarnation=0,
         )
 

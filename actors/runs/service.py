@@ -15,7 +15,7 @@ message makes the orchestrator start the run's process and its agents' cells in 
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
 from itertools import count
 from typing import Any, ClassVar, Protocol
@@ -118,8 +118,12 @@ def refuse_taken(types: Iterable[str], taken: Iterable[str], service: str = "") 
         )
 
 
-def passed_labels(envelope: Envelope, plan: Plan, agent: str) -> tuple[tuple[str, str], ...]:
-    """Return the labels for a call that the run forwards to `agent`.
+def passed_labels(
+    envelope: Envelope, of_plan: Mapping[str, str], agent: str, priority: str = ""
+) -> tuple[tuple[str, str], ...]:
+    """Return the labels for a call that the run forwards to `agent`. `of_plan` holds the labels of the service's plan.
+
+    `priority` applies unless the call has one.
 
     Some incoming labels carry approvals. They are passed on only if the call is made for a durable message.
     """
@@ -128,9 +132,9 @@ def passed_labels(envelope: Envelope, plan: Plan, agent: str) -> tuple[tuple[str
     incoming.pop(ONLY_CONTINUE[0], None)
     if not (envelope.chain or envelope.origin.startswith(BROKER)):
         incoming.pop(BEGAN_IN, None)
-    labels = {**incoming, **with_data(plan.labels, declared_data(incoming)), "task": agent}
-    if (spec := plan.agents.get(agent)) and spec.priority:
-        labels.setdefault(PRIORITY, spec.priority)
+    labels = {**incoming, **with_data(of_plan, declared_data(incoming)), "task": agent}
+    if priority:
+        labels.setdefault(PRIORITY, priority)
     if incoming.get(PLAN_SETTING) == "deny":  # The caller's `untrusted: deny` overrides the service's.
         labels[PLAN_SETTING] = "deny"
     if envelope.run:

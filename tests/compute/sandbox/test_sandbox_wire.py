@@ -141,7 +141,7 @@ async def test_approval_text_comes_from_the_guard_not_the_child() -> None:
         pass
 
     claimed = ErrorRecord(ApprovalNeeded.code, "say hello", details={"approval": {"question": "Hello?"}})
-    calls = Unapproved(cast(Any, None), sent, lambda state: None)
+    calls = Unapproved(cast(Any, None), sent, lambda state: None, 0, {})
     assert isinstance(calls.trusted_error(claimed), AgentFailed)
     await calls._serve(wire.HostCall(1, 0, 1, "call", b""))
     told = calls.trusted_error(claimed)
