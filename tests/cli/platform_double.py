@@ -404,6 +404,7 @@ class Double:
         capability: str = "",
         *,
         idempotency_key: str = "",
+        priority: str = "",
     ) -> str:
         self.acts.append(("send", target, message, capability, idempotency_key))
         return "m-1"
