@@ -13,6 +13,7 @@ EXAMPLES = "current_user_id my_agents order_id send_email"
 IN_FILE = {
     ("aip/agent/contract.py", "timeout_s"),  # It is an option of a capability, as is the next.
     ("aip/runtime/transcripts/transcript.py", "step_timeout_s"),
+    ("aip/runtime/state/effect_table.py", "shared_by_all"),  # It is an attribute of a class.
     ("aip/agent/effects.py", "timeout_s"),  # It is a parameter of `ctx.effect`.
     ("aip/agent/transactions.py", "aip_rebuilt"),  # It is a temporary table.
     ("aip/runtime/delivery/calls.py", "timeout_s"),  # It is a parameter of a call.

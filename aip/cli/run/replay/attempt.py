@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from aip.actors.ipc.platform_keys import credentials_of
+from aip.actors.ipc.platform_keys import KEY_FILE, credentials_of
 from aip.actors.records.run_spec import Addresses
 
 from .... import testing
@@ -459,7 +459,8 @@ def confined(
 
 def replay_reader(home: Home) -> TranscriptReader:
     """Return a reader that gives the replayed code the real values of secrets."""
-    return transcript_reader(home, records_key=credentials_of(home).records_key)
+    has_key = (home.platform / KEY_FILE).exists()  # A replay may not write, so it must not create the key.
+    return transcript_reader(home, records_key=credentials_of(home).records_key if has_key else b"")
 
 
 def _transcript(stored: StoredRun, attempt: Attempt, name: str) -> Mapping[str, Any] | None:
