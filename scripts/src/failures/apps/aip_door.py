@@ -66,7 +66,10 @@ def remember(key: str, message: str) -> None:
 
 
 async def message_of(key: str) -> MessageView:
-    return await platform.message((TABLE / key).read_text())
+    message = await platform.message((TABLE / key).read_text())
+    while "retried_as" in message:  # A release may have retried it.
+        message = await platform.message(message["retried_as"])
+    return message
 
 
 async def start(flow: str, key: str, *arguments: Any) -> None:
