@@ -61,6 +61,11 @@ class Clerk(aip.Agent):
         raise TimeoutError
 
     @aip.capability(durable=True)
+    async def by_key(self, ctx: aip.Context) -> str:
+        await ctx.effect("hold", paid.append, f"held {ctx.agent_key}", key=ctx.once(ctx.agent_key))
+        return await ctx.effect("pay", pay, ctx.agent_key)
+
+    @aip.capability(durable=True)
     async def slow(self, ctx: aip.Context) -> None:
         await ctx.effect("slow", pay_slowly)
 
@@ -129,6 +134,17 @@ def test_durable_code_reacts_to_an_outage_only_if_it_asks_to():
         assert (app.wait_for(waits, "scheduled")["failures"], paid) == (0, ["released B2"])
         is_back.set()
         assert (app.platform.wait(waits), paid) == ("receipt", ["released B2", "A1", "released A1"])
+
+
+def test_work_that_was_cancelled_while_it_waited_keeps_its_agents_key_in_a_retry():
+    with application(plan=plan()) as app:
+        platform = app.platform
+        app.wait_for(id := platform.send("shop.clerk/A1", {}, "by_key"), "scheduled")
+        platform.cancel_message(id)
+        until(lambda: platform.message(id).get("clean_up", {}).get("state") == "done")
+        is_back.set()
+        assert platform.wait(platform.retry_message(id)["message"]) == "receipt"
+    assert paid == ["held A1", "A1"]
 
 
 def test_a_payment_that_a_look_up_finds_stays_in_its_sum():
