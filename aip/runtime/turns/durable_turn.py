@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...base.ids import ACROSS_RUNS, is_standing, served_parts, type_of
+from ...base.ids import ACROSS_RUNS, BEGAN_IN, is_standing, served_parts, type_of
 from ...errors import AIPError, ApprovalNeeded, Cancelled, EffectInDoubt, Killed, Sleeping
 from ...redaction import with_redacted_results
 from .. import codec
@@ -132,7 +132,8 @@ async def _open(turn: CellTurn, is_effect: bool, sent: bytes, cancels: bool) -> 
     )  # fmt: skip
     # Steps may have the address of an earlier version or of the twin in their arguments. Both stay valid.
     twin = turn.activation.twin
-    is_of_twin = recorder.id in as_twin[len(turn.activation.renamed_from) :] and is_standing(twin)
+    own_forms = len(turn.activation.renamed_from) + (BEGAN_IN in turn.labels)
+    is_of_twin = recorder.id in as_twin[own_forms:] and is_standing(twin)
     turn.keys.first_address = (
         f"{recorder.first_version}/{(twin if is_of_twin else turn.agent).partition('/')[2]}"
     )

@@ -22,7 +22,6 @@ from ...base.ids import (
     BEGAN_IN,
     CALLER,
     FOR_TWIN,
-    RUN,
     SERVERS,
     WORKSPACE,
     is_standing,
@@ -296,8 +295,7 @@ class CellTurn:
 
     def as_begun(self, address: str) -> str:
         """Return the address that an agent of this turn's service had in the run in which the turn's work began."""
-        earlier = self.labels.get(BEGAN_IN, "")  # The broker may not know that run, which is then this one.
-        return address.replace(f"/{self.run}.", f"/{earlier}.", 1) if RUN.match(earlier) else address
+        return address.replace(f"/{self.run}.", f"/{self.labels.get(BEGAN_IN, self.run)}.", 1)
 
     def as_twin(self) -> list[Envelope]:
         """Return the forms in which the agent's twin may have received this turn's message, if the agent has taken one over.
