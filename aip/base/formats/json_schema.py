@@ -227,7 +227,7 @@ class _Check:
                 yield from self._object(value, schema, scope, path)
         if not _COMBINING.isdisjoint(schema):
             yield from self._combined(value, schema, scope, path)
-        if (keyword := _UNEVALUATED.get(type(value))) and keyword in schema and self._draft >= 2019:
+        if (keyword := _UNEVALUATED.get(type(value), "")) and keyword in schema and self._draft >= 2019:
             yield from self._unevaluated(value, schema, keyword, scope, path)
 
     def _unevaluated(
