@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from ..results.messages import Redone
 
 
-def redo_options(*, required: bool) -> Any:
+def redo_options[F: Callable[..., Any]](*, required: bool) -> Callable[[F], F]:
     return option_set(
         click.option(
             "--from",

@@ -244,7 +244,8 @@ class _Effect:
     @property
     def only_reads(self) -> bool:
         """Whether the request changes nothing. One under a business key counts as a write, whatever its method."""
-        is_read = isinstance(self.connector, Keeping) and not self.connector.keeps(self.wish)
+        connector: object = self.connector
+        is_read = isinstance(connector, Keeping) and not connector.keeps(self.wish)
         return is_read and BUSINESS not in self.stamp.key
 
     @property
@@ -818,7 +819,7 @@ class Gateway:
         error = await report(self._ledger, doubt, is_audited=effect.committed)
         if waits:
             outage = effect.outage(doubt.why)
-            return Unanswered(outage.message, **outage.details, **{UNKNOWN: True})
+            return Unanswered(outage.message, **outage.details | {UNKNOWN: True})
         error.details |= {OTHER_REQUEST: True} if effect.is_other else {}
         return error
 

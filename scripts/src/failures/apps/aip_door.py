@@ -87,7 +87,9 @@ async def start(flow: str, key: str, *arguments: Any) -> None:
 
 async def status(key: str) -> dict[str, Any]:
     message = await message_of(key)
-    if slow := [step for step in message.get("slow_steps", ()) if step["timeout_s"] > step["age_s"] + 60]:
+    if slow := [
+        step for step in message.get("slow_steps", ()) if (step["timeout_s"] or 0) > step["age_s"] + 60
+    ]:
         return {"state": "held", "reason": f"the step {slow[0]['step']} is listed as slow"}
     if message["state"] != "held":
         error = message["error"] and f"{message['error']['code']}: {message['error']['message']}"
