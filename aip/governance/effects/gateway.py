@@ -818,8 +818,8 @@ class Gateway:
         )
         error = await report(self._ledger, doubt, is_audited=effect.committed)
         if waits:
-            outage = effect.outage(doubt.why)
-            return Unanswered(outage.message, **outage.details | {UNKNOWN: True})
+            (outage := effect.outage(doubt.why)).details[UNKNOWN] = True
+            return Unanswered(outage.message, **outage.details)
         error.details |= {OTHER_REQUEST: True} if effect.is_other else {}
         return error
 
