@@ -173,15 +173,14 @@ SIGNED = """
 with aip.embed("bank.yaml", home="../home") as bank:
     (question,) = bank.approvals()
     bank.decide_approval(question["id"], answer="yes")
-    (held,) = until(lambda: bank.approvals(all=True, kinds=["restored"]))
-    assert held["message"] == IDS.read_text() and "(effect sign) with other arguments" in held["question"], held
+    bank.wait(IDS.read_text())
 assert len(Path(LEDGER).read_text().splitlines()) == 1
 """
 
 
 @pytest.mark.nightly
-def test_a_twins_waiting_work_that_has_recorded_its_own_address_is_held(tmp_path, release):
-    """The upgraded plan is a new release, and an address has the digest of its release."""
+def test_a_twins_waiting_work_that_has_recorded_its_own_address_goes_on(tmp_path, release):
+    """The upgraded plan is a new release, but durable work keeps the address with which it began."""
     app = write_bank(tmp_path / "app", "agents", version="v2").parent
     run(SIGNING, app, release)
     upgrade_plan(app / "bank.yaml")
