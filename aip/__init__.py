@@ -26,6 +26,7 @@ from .storage.settings import VERSION
 
 if TYPE_CHECKING:
     from .agent import Agent, AgentRef, Context, Principal, Reservation, agent_of, capability
+    from .agent.resources import Resource, resource
     from .agent.transactions import transaction
     from .agent.verify import Happened, NotHappened
     from .client import AsyncPlatform, Platform, connect
@@ -62,6 +63,7 @@ __all__ = [
     "Platform",
     "Principal",
     "Reservation",
+    "Resource",
     "Service",
     "UsageError",
     "agent_of",
@@ -69,6 +71,7 @@ __all__ = [
     "capability",
     "connect",
     "embed",
+    "resource",
     "routes",
     "transaction",
 ]
@@ -90,6 +93,8 @@ _MODULES = {
     "Message": "message",
     "Orchestrator": "orchestrator",
     "Platform": "client",
+    "Resource": "agent.resources",
+    "resource": "agent.resources",
     "Service": "runtime.durable.declarations",
     "around_tools": "runtime.thread_hooks",
     "connect": "client",

@@ -265,6 +265,7 @@ CASES = {
     "rehearsal_cases": lambda shop: case(UsageError, shop.run()),
     "transcripts": lambda shop: case(lists("id", shop.transcript(), under="transcripts"), state="failed"),
     "transcript": lambda shop: case(has("id", id := shop.transcript()), id, whole=True),
+    "clear_label": lambda shop: case(NotFound, "unknown", "pii", reason="checked"),
     "forget_service": lambda shop: case(NotFound, "unknown", dry_run=True),
     "schedules": lambda shop: case(lambda rows: isinstance(rows, list)),
     "approvals": lambda shop: case(lists("id", shop.approval()), all=True, kinds=["approval", "doubt"]),

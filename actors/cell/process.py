@@ -12,14 +12,16 @@ import logging
 import os
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from aip.agent.resources import RESOURCES_CLOSED_WITHIN_S, close_loop_resources, close_process_resources
 from aip.base.ids import node_of_cell, plain_type, project_of_pool
 from aip.base.system import runnable_s
-from aip.base.system.ownership import owned
+from aip.base.system.ownership import OWNER, owned
 from aip.compute.environment import Environment
 from aip.compute.working_copy import kept_copy
 from aip.errors import AIPError, NotFound
@@ -445,6 +447,10 @@ class CellProcess(Process):
         await self.ledger.flush(FLUSH_S)
         await self._report_trials()
         self.watchdog.leave()
+        if OWNER.get() is None:  # An embedded cell shares its process and its loop with others.
+            await close_loop_resources()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.to_thread(close_process_resources), RESOURCES_CLOSED_WITHIN_S)
         if self.pool.rehearses:
             await self._confinement.close()
 

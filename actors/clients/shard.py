@@ -172,6 +172,10 @@ class ShardClient(Client):
         """Durably delete the agents of an ended service, and return how many had a state. Raises `NotFound` and `UsageError`."""
 
     @at_most_once
+    async def clear_label(self, project: str, address: str, label: str, by: str, reason: str) -> bool:
+        """Take a data label from an agent or a service, and return whether it had it. Raises `NotFound` and `UsageError`."""
+
+    @at_most_once
     async def begin(self, intents: list[Intent], /) -> list[Granted]:
         """Durably record the intent to perform effects.
 

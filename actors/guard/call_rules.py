@@ -83,7 +83,7 @@ LIKE_SEARCH = ("list_documents", "open_page")
 READ = "conversation has read untrusted text"
 LOGGED = "rule.logged"  # The audit entry kind for the result of a rule with `mode: log`.
 # The length limits for an approval's question and for the explanation appended to it.
-QUESTION_CHARS, NOTE_CHARS = 200, 197
+QUESTION_CHARS, NOTE_CHARS = 200, 297
 ONLY_CALLS = (
     "remembers, so it can judge only the call of an agent or a tool; "
     "make the rule name the capability that does this effect or sends this message; "
@@ -331,8 +331,8 @@ class CallRules:
             )
         return concern if needs is None else _narrowed(concern, needs, callee, is_unknown)
 
-    def label(self, envelope: Envelope) -> None:
-        self._policy.labels.add(envelope, (UNTRUSTED,))
+    def label(self, envelope: Envelope, origin: str) -> None:
+        self._policy.labels.add(envelope, (UNTRUSTED,), origin)
 
     def findings(self, envelope: Envelope, concern: Concern, callee: Callee) -> Findings:
         """Evaluate the conditions that apply to a call. Raises `InvalidPayload` if the recipient would reject the arguments."""
@@ -374,7 +374,9 @@ class CallRules:
         for _, treatment in [("", book.untrusted)] * by_policy + plans:
             if logs and treatment.mode == "log" and treatment.then != "allow":
                 self._log(envelope, WRITE_RULE, treatment.then, Verdict(True, note=unvouched))
-        notes = (*findings.notes, (WRITE_RULE, unvouched)) if unvouched else findings.notes
+        origin = self._policy.labels.origin(envelope)
+        note = "; ".join(filter(None, (origin and f"the text came from {origin}", unvouched)))
+        notes = (*findings.notes, (WRITE_RULE, note)) if note else findings.notes
         return findings._replace(by_plan=tuple(by_plan), notes=notes)
 
     def _is_exposed(self, envelope: Envelope, concern: Concern) -> bool:

@@ -83,7 +83,7 @@ from aip.runtime.envelope import OWN, Envelope
 from aip.runtime.guard.approval import Grant, Grants, asked_again, digest, digest_of, used
 from aip.runtime.guard.approvers import without_confirmation
 from aip.runtime.guard.checks import Callee, Recall, action_of, admit_and_count
-from aip.runtime.guard.sessions import sessions_of, state_session
+from aip.runtime.guard.sessions import in_state_of, sessions_of, state_session
 from aip.runtime.guard.totals import covers_totals
 from aip.runtime.tick import Ticker
 from aip.storage import stores
@@ -528,7 +528,7 @@ class LocalPolicy:
         counted = await admit_and_count(check, proposal.connector)
         ruling = rulings[-1] if counted is None else replace(rulings[-1], counted=counted)
         if ruling.allow and concern.is_source and rules.tracks(work):
-            rules.label(work)
+            rules.label(work, f"the connector {proposal.connector}")
         return ruling
 
     async def _sums_of(
@@ -737,14 +737,14 @@ class LocalPolicy:
         """Return each person's roles, if the active policy stores them as the shipped policy does."""
         return rollout.members_in(self._serving.bundle)
 
-    def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
+    def data_labels(self, envelope: Envelope, more: Sequence[str], origin: str = "") -> Sequence[str]:
         """Add `more` to the data labels of this message's session, and return all its labels. Raises `UsageError`."""
         seen = {*self.labels.of(envelope), *more}
         if len(seen) > LABELS_MAX:  # The store would silently drop the excess labels.
             raise UsageError(
                 f"too many data labels for {sessions_of(envelope).own[0]}: the limit is {LABELS_MAX}"
             )
-        self.labels.add(envelope, more)
+        self.labels.add(envelope, more, origin)
         return sorted({*seen, *filter(None, _data_of(envelope.labels).split(","))})
 
     def label_facts(self) -> int:
@@ -754,7 +754,8 @@ class LocalPolicy:
         self.labels.add_to(state_session(envelope.sender), self.labels.of(envelope))
 
     def restore_labels(self, envelope: Envelope) -> None:
-        self.labels.add(envelope, self.labels.store.seen(state_session(envelope.sender)))
+        if kept := self.labels.store.seen(state_session(envelope.sender)):
+            self.labels.add(envelope, kept, in_state_of(envelope.sender))
 
     def close(self) -> None:
         self.labels.store.close()

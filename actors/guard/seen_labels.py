@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from aip.errors import Corrupt
 from aip.governance.session_labels import SessionLabels
 from aip.runtime.envelope import Envelope
-from aip.runtime.guard.sessions import sessions_of
+from aip.runtime.guard.sessions import UNTRUSTED, sessions_of
 
 CACHED_MAX = 10_000  # The maximum number of cached conversations. Any new label clears the cache.
 
@@ -41,20 +41,25 @@ class SeenLabels:
             cached = self._cached[key] = tuple(sorted(labels))
         return cached
 
-    def add(self, envelope: Envelope, labels: Sequence[str]) -> None:
-        """Durably add data labels to a message's sender. Raises `Corrupt`."""
-        for session in sessions_of(envelope).own if labels else ():
-            self.add_to(session, labels)
+    def origin(self, envelope: Envelope) -> str:
+        """Return where the first untrusted text that a message's sender has seen came from, or "" if that is not known."""
+        own, wider = sessions_of(envelope)
+        return next(filter(None, (self.store.origin(session, UNTRUSTED) for session in (*own, *wider))), "")
 
-    def add_to(self, session: str, labels: Sequence[str]) -> None:
+    def add(self, envelope: Envelope, labels: Sequence[str], origin: str = "") -> None:
+        """Durably add data labels to a message's sender. `origin` is kept for the label `untrusted`. Raises `Corrupt`."""
+        for session in sessions_of(envelope).own if labels else ():
+            self.add_to(session, labels, origin)
+
+    def add_to(self, session: str, labels: Sequence[str], origin: str = "") -> None:
         try:
-            self.store.add(session, tuple(labels), self._clock())
+            self.store.add(session, tuple(labels), self._clock(), {UNTRUSTED: origin})
         except OSError as error:
             raise Corrupt(f"cannot store the data labels of {session}: {error}") from error
 
     def pass_on(self, source: str, target: str) -> None:
         """Copy the labels of one session to another that is about to receive its data."""
-        self.add_to(target, self.store.seen(source))
+        self.add_to(target, self.store.seen(source), self.store.origin(source, UNTRUSTED))
 
     def pass_on_common(self, sources: Iterable[str], target: str) -> None:
         """Give the conversation `target` the data labels that all conversations in `sources` have in common.

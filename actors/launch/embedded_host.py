@@ -26,6 +26,7 @@ from typing import Any, TypeVar
 
 import uvloop
 
+from aip.agent.resources import RESOURCES_CLOSED_WITHIN_S, close_loop_resources
 from aip.base.system.ownership import OWNER, Owner
 from aip.compute.imported_code import ImportedCode
 from aip.errors import PlatformUnavailable, Unavailable
@@ -74,6 +75,7 @@ class _LoopThread:
 
     def stop(self, processes: list[_Hosted], *, joins_threads: bool = False) -> None:
         async def stop_loop() -> None:
+            await close_loop_resources()
             await _cancel(lambda _: True)
             await asyncio.gather(
                 *(hosted.close_clients() for hosted in processes if hosted.loop is self.loop)
@@ -84,7 +86,7 @@ class _LoopThread:
             self.loop.stop()
 
         asyncio.run_coroutine_threadsafe(stop_loop(), self.loop)
-        self._thread.join(2 * CANCELLED_WITHIN_S)
+        self._thread.join(2 * CANCELLED_WITHIN_S + RESOURCES_CLOSED_WITHIN_S)
 
 
 def _report_unless_killed(loop: asyncio.AbstractEventLoop, problem: dict[str, Any]) -> None:

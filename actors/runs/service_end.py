@@ -22,7 +22,7 @@ from aip.orchestration.machine.run_end import outcome
 from aip.orchestration.machine.run_lifecycle import RunState
 from aip.orchestration.machine.run_state import Run
 from aip.orchestration.machine.run_tasks import COMPENSATION_SUFFIX
-from aip.runtime.guard.sessions import kept_sessions
+from aip.runtime.guard.sessions import OF_MODULE, kept_sessions
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.settlement import Ending, Fate, Open, fate
 from aip.storage import stores
@@ -125,7 +125,7 @@ def carry_labels(store: SessionLabels, spec: RunSpec, *, has_ended: bool) -> Non
     store.merge(
         replace(fact, session=target + name)
         for name, fact in named
-        if "/" not in name and not name.endswith(" module")
+        if "/" not in name and not name.endswith(OF_MODULE)
     )
 
 

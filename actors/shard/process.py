@@ -77,6 +77,7 @@ from ..records.in_use import InUse, merged, names_of
 from .abandoned_calls import AbandonedCalls
 from .begun_calls import BegunCalls
 from .canary_watch import TrialWatch
+from .cleared_labels import ClearedLabels
 from .doubts import ShardDoubts
 from .old_work import OldWork
 from .service_states import ServiceStates
@@ -135,7 +136,9 @@ class CheckpointShard(Process):
         )
         self._calls = AbandonedCalls(self, self._steps, self._members)
         self.methods |= handlers_of(self._steps, self._trials, self._doubts, self._twins, self._calls)
-        self.methods |= handlers_of(BegunCalls(self._table, self._steps, self._members))
+        self.methods |= handlers_of(
+            BegunCalls(self._table, self._steps, self._members), ClearedLabels(self, self._members)
+        )
         self._has_names = asyncio.Event()
         if self._table.business.lacks_names:
             from aip.migrations.key_names import declared_keys

@@ -360,6 +360,32 @@ def choose(session: Session, address: str, keep: str, project: str) -> None:
 
 
 @agents.command(
+    "clear-label",
+    examples="""
+    aip agents clear-label office.fraud/any --reason "it keeps only its model"
+    aip agents clear-label office.notes/sales pii --yes
+    """,
+)
+@click.argument("address", metavar="ADDRESS|SERVICE")
+@click.argument("label", default="untrusted")
+@click.option("--reason", default="", metavar="TEXT", help="Why its state is harmless, for the audit log.")
+@click.option("--yes", is_flag=True, help="Do not ask first.")
+def clear_label(session: Session, address: str, label: str, reason: str, yes: bool) -> None:
+    """Take a data label from an agent, so that its callers no longer inherit it. LABEL is `untrusted` by default.
+
+    The agent's state stays as it is, so check that first. Approvals that wait already stay. The audit log records this.
+    """
+    from .audit.retention import confirm
+
+    confirm(session, yes, f"Treat all that {address} has stored as no longer {label}?")
+    with session.platform() as platform:
+        is_cleared = platform.clear_label(address, label, reason=reason)
+    outcome = "no longer has" if is_cleared else "did not have"
+    value = {"address": address, "label": label, "cleared": is_cleared}
+    show_value(session, value, lambda: session.say(text.line(f"{address} {outcome} the label {label}")))
+
+
+@agents.command(
     "forget",
     examples="""
     aip agents forget shop --dry-run

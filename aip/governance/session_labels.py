@@ -14,6 +14,9 @@ A lookup first checks whether the counter has changed. The first lookup of a ses
 unusable, as on a full disk, the file is read instead. A session's new label costs one fsync, and a repeated label costs
 nothing. Labels of conversations never expire, since an agent may still hold the data.
 
+A person can clear a label, and the session can then get it again. Each such change is one more fact, whose label has the form
+`~LABEL NUMBER ORIGIN`. The session has LABEL if the highest NUMBER is even. The change 0 only says where the label came from.
+
 Nodes exchange facts through `count`, `since` and `merge`. Before a node accepts a message, it fetches any missing facts from
 the sending node (`actors/ipc/label_sync.py`). So data never arrives before its labels.
 """
@@ -23,8 +26,9 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
@@ -46,6 +50,9 @@ CACHED_MAX = 10_000  # The maximum number of sessions whose index lookups are ca
 # A digest identifies the indexed part of the labels file. It covers this many bytes at each end of that part. That is enough to
 # tell files apart, since the records contain timestamps.
 DIGEST_BYTES = 4_096
+ORIGIN_CHARS_MAX = 300  # An origin is at most the names of an agent and of its capability.
+_CHANGE = "~"  # It sorts after every label.
+_FIRST = (0, "")
 _ALL = 2**63 - 1  # As an upper limit on the number of label records, this means "no limit".
 
 
@@ -93,6 +100,14 @@ class SessionLabels:
 
     def seen(self, session: str) -> tuple[str, ...]:
         """Return the sorted labels of all data that this session has seen. Raises `Corrupt`."""
+        stored = self._stored(session)
+        return _in_force(stored) if stored and stored[-1].startswith(_CHANGE) else stored
+
+    def origin(self, session: str, label: str) -> str:
+        """Return where a session's label came from, or "" if the session lacks it or that is not known."""
+        return _last_changes(self._stored(session)).get(label, _FIRST)[1]
+
+    def _stored(self, session: str) -> tuple[str, ...]:
         if self._words[0] != self._known:
             self._read()
         if self._mark is None:
@@ -103,10 +118,31 @@ class SessionLabels:
         newer = self._seen.get(session)
         return older if newer is None else tuple(sorted({*older, *newer}))
 
-    def add(self, session: str, labels: tuple[str, ...], now: float) -> None:
-        """Add labels, which are durable and visible when this returns."""
-        if set(labels) - set(self.seen(session)):
-            self.merge(Fact(session, label, now) for label in sorted(set(labels)))
+    def add(
+        self, session: str, labels: tuple[str, ...], now: float, origins: Mapping[str, str] | None = None
+    ) -> None:
+        """Add labels, which are durable and visible when this returns. `origins` says where some of them came from."""
+        if fresh := sorted(set(labels).difference(self.seen(session))):
+            changes, added = _last_changes(self._stored(session)), [*fresh]
+            for label in fresh:
+                number, origin = changes.get(label, (-1, ""))[0] + 1, (origins or {}).get(label, "")
+                if (
+                    number or origin
+                ):  # Another process may have just added the label, and then the number stays.
+                    added.append(f"{_CHANGE}{label} {number - number % 2} {origin[:ORIGIN_CHARS_MAX]}")
+            self.merge(Fact(session, label, now) for label in added)
+
+    def clear(self, sessions: Iterable[str], label: str, now: float) -> None:
+        """Take a label from the sessions that have it. That is durable and visible when this returns."""
+        self.merge(
+            Fact(
+                session,
+                f"{_CHANGE}{label} {_last_changes(self._stored(session)).get(label, _FIRST)[0] + 1} ",
+                now,
+            )
+            for session in sessions
+            if label in self.seen(session)
+        )
 
     # Between nodes ----------------------------------------------------------------------------------------------------
 
@@ -135,8 +171,13 @@ class SessionLabels:
             self._read()
             fresh, grown = [], dict[str, tuple[str, ...]]()
             for fact in facts:
-                seen = grown.get(fact.session) or self.seen(fact.session)
-                if fact.label not in seen and len(seen) < LABELS_MAX:
+                seen = grown.get(fact.session) or self._stored(fact.session)
+                has_room = (
+                    len(seen) < LABELS_MAX
+                    or fact.label.startswith(_CHANGE)
+                    or len(_in_force(seen)) < LABELS_MAX
+                )
+                if fact.label not in seen and has_room:
                     grown[fact.session] = tuple(sorted((*seen, fact.label)))
                     fresh.append(_encoder.encode(fact) + b"\n")
             if fresh:
@@ -309,6 +350,24 @@ class SessionLabels:
             os.close(file)
             if self._index is not None:
                 self._index.close()
+
+
+@lru_cache(CACHED_MAX)
+def _last_changes(stored: tuple[str, ...]) -> dict[str, tuple[int, str]]:
+    """Return the number and the origin of the last change of each label that has one."""
+    changes = (label[1:].split(" ", 2) for label in stored if label.startswith(_CHANGE))
+    return {
+        label: (int(number), origin)
+        for label, number, origin in sorted(changes, key=lambda change: int(change[1]))
+    }
+
+
+@lru_cache(CACHED_MAX)
+def _in_force(stored: tuple[str, ...]) -> tuple[str, ...]:
+    changes = _last_changes(stored)
+    return tuple(
+        label for label in stored if not label.startswith(_CHANGE) and changes.get(label, _FIRST)[0] % 2 == 0
+    )
 
 
 def _digest(fd: int, size_bytes: int) -> bytes:

@@ -502,7 +502,7 @@ class DataLabels(Protocol):
     def restore_labels(self, envelope: Envelope) -> None:
         """Apply the data labels of the sending agent's checkpoint to the run or conversation of `envelope`."""
 
-    def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
+    def data_labels(self, envelope: Envelope, more: Sequence[str], origin: str = "") -> Sequence[str]:
         """Add the labels `more` durably and visibly to all processes, then return all labels of the message's run."""
 
 

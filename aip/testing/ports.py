@@ -286,7 +286,7 @@ class LocalLabels:
     def __init__(self) -> None:
         self._seen: dict[str, set[str]] = {}
 
-    def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
+    def data_labels(self, envelope: Envelope, more: Sequence[str], origin: str = "") -> Sequence[str]:
         seen = self._seen.setdefault(envelope.run or envelope.conversation or envelope.sender, set())
         seen.update(more)
         return sorted(seen)

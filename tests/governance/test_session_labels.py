@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
+import random
 from pathlib import Path
 
 import pytest
@@ -89,3 +90,24 @@ def test_two_views_agree_with_a_set_after_every_step(tmp_path_factory, steps) ->
         views[which].add(session, tuple(sorted(labels)), 1.0)
         model[session] |= labels
         assert [view.seen(session) for view in views] == [tuple(sorted(model[session]))] * 2
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_nodes_agree_on_labels_that_are_cleared_and_set_again(tmp_path, seed):
+    rng, expected = random.Random(seed), {}
+    nodes = [SessionLabels(tmp_path / name) for name in "ab"]
+    for step in range(80):
+        node, label = rng.choice(nodes), rng.choice(["pii", "untrusted"])
+        if rng.random() < 0.5:
+            node.clear(["talk"], label, step)
+            expected.pop(label, None)
+        else:
+            node.add("talk", (label,), step, {label: (origin := rng.choice(["", f"tool {step}"]))})
+            expected.setdefault(label, origin)
+        facts = node.since(0)
+        rng.shuffle(facts)
+        for other in nodes:
+            other.merge(facts)
+            assert {label: other.origin("talk", label) for label in other.seen("talk")} == expected
+    for node in nodes:
+        node.close()

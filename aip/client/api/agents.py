@@ -70,6 +70,24 @@ class AgentOperations:
         address = await self.visible(address)
         return await self.blocking(lambda: self.platform._monitor.agent(address))
 
+    @operation("POST /labels/clear", Right("agents", "admin"), under="cleared")
+    async def clear_label(self: Session, address: str, label: str = "untrusted", *, reason: str = "") -> bool:
+        """Take a data label from an agent whose state you have checked, and return whether it had the label.
+
+        The audit log records that first. Approvals that wait already stay. Through a gateway,
+        this needs an admin's key.
+
+        Args:
+            address: The agent, such as `office.fraud/any`, or the name of a service that has the label as a whole.
+            label: The data label.
+            reason: Why the agent's state is harmless, for the audit log.
+        """
+        if "/" in address:
+            address = await self.blocking(self.platform._full, await self.visible(address))
+        return await self.get(
+            self.clients.shard.clear_label(self.tenant, address, label, self.person, reason)
+        )
+
     @operation("GET /agents/{type}/{key}/card", VIEW_AGENTS, wire=ADDRESS)
     async def card(self: Session, address: str) -> SignedCard:
         """Return an agent's signed card, which describes the agent to third parties (docs/advanced.md)."""

@@ -2,7 +2,7 @@
 
 # A kind is a family, a dot and an event, such as `effect.done`. `kill` and `messages` are also kinds by themselves.
 EVENTS = {
-    "agent": """announced blocked_loop failed fenced hand_over_timeout on_failure_failed start_failed
+    "agent": """announced blocked_loop failed fenced hand_over_timeout label_cleared on_failure_failed start_failed
         started stop_failed took_over withdrawn""",
     "approval": "asked decided used void withdrawn",
     "artifacts": "not_swept swept",

@@ -212,8 +212,8 @@ class Judge(Protocol):
     def tracks(self, envelope: Envelope) -> bool:
         """Return whether untrusted text is tracked in the work that this message belongs to."""
 
-    def label(self, envelope: Envelope) -> None:
-        """Record that the sender of this message reads untrusted text."""
+    def label(self, envelope: Envelope, origin: str) -> None:
+        """Record that the sender of this message reads untrusted text. `origin` tells approvers where that is from."""
 
 
 async def admit_and_count(check: Callable[[], Awaitable[Recall | None]], capability: str) -> Recall | None:

@@ -27,6 +27,8 @@ from ...base.ids import (
     RUN,
     base_type,
     is_standing,
+    name_in_plan,
+    plain_type,
     unversioned,
 )
 from ..envelope import Envelope
@@ -40,6 +42,8 @@ UNTRUSTED = "untrusted"  # The label of text that an outsider may have written.
 RELAYED = "aip.relayed"
 # An envelope label for a chat turn. It lists the earlier turns on other branches of the conversation, each by its `turn_mark`.
 REPLACED = "aip.replaced"
+# These end the names of the sessions that hold the labels of an agent's attributes, and of its module's globals.
+OF_STATE, OF_MODULE = " state", " module"
 _CLIENT = "client/"
 AGENTS_MAX = 10_000  # The size of the cache of agents' session names.
 
@@ -96,6 +100,16 @@ def state_session(agent: str) -> str:
     """Return the name under which the data labels of an agent's checkpointed state, such as a chat history, are stored."""
     run, _, name = agent.partition("/")[2].partition(".")
     return f"{run}/{name}" if RUN.match(run) else unversioned(agent)
+
+
+def agent_name(agent: str) -> str:
+    """Return an agent's name for the origin of a label. It lacks the key, which may name a person."""
+    return name_in_plan(agent) or plain_type(agent)
+
+
+def in_state_of(agent: str) -> str:
+    """Return the origin of a label that work inherits from an agent."""
+    return f"the state of the agent {agent_name(agent)}"
 
 
 def kept_sessions(service: str) -> str:

@@ -50,6 +50,7 @@ from ..envelope import WAITED_S_MAX, Envelope, Kind, ProgressUpdate, redirected,
 from ..guard import question
 from ..guard.approval import with_label
 from ..guard.credential import MAY, condition, end_after, owner_digest, writers_of
+from ..guard.sessions import agent_name
 from ..new_message import CHAT, NewMessage, Timer
 from ..outages import note_callee
 from ..ports import Act, Logged
@@ -491,7 +492,7 @@ class Actions:
         turn = self.turn
         wait, is_over = self._wait_id(name, step), turn.cell.clock() >= until_s
         if (claimed := await turn.cell.services.claim_event(self._work(), name, wait, until_s)) is not None:
-            label_untrusted(turn)
+            label_untrusted(turn, "an event")
             event, arrived_s = codec.decode_exact(claimed[0]), claimed[1]
             return [
                 event["data"] if isinstance(event, dict) and event.keys() == {"data"} else event
@@ -736,17 +737,17 @@ class Actions:
 
     async def read_file(self, link: str, is_whole: bool) -> tuple[bytes, str, str]:
         content = await self.turn.cell.services.files.read_file(self._work(), link, is_whole)
-        label_untrusted(self.turn)
+        label_untrusted(self.turn, "a file")
         return content
 
     async def view_file(self, link: str, page: int) -> bytes:
         view = await self.turn.cell.services.files.view_file(self._work(), link, page)
-        label_untrusted(self.turn)
+        label_untrusted(self.turn, "a file")
         return view
 
     async def read_files(self, call: bytes) -> Any:
         result = await self.turn.cell.services.files.read_files(self._work(), call)
-        label_untrusted(self.turn)
+        label_untrusted(self.turn, "a file")
         return result
 
     def _work(self) -> Envelope:
@@ -754,7 +755,7 @@ class Actions:
         return msgspec.structs.replace(self.turn.envelope, payload=b"")
 
     async def reads_untrusted(self) -> None:
-        label_untrusted(self.turn)
+        label_untrusted(self.turn, "a file or a workspace")
 
     async def is_called_by_agent(self) -> bool:
         return bool(self.turn.envelope.chain)
@@ -773,8 +774,9 @@ class Actions:
     async def data_labels(self, more: Sequence[str]) -> Sequence[str]:
         turn = self.turn
         turn.check_running()
+        services, origin = turn.cell.services, f"the agent {agent_name(turn.agent)}" if more else ""
         return sorted(
-            {label for reader in turn.readers() for label in turn.cell.services.data_labels(reader, more)}
+            {label for reader in turn.readers() for label in services.data_labels(reader, more, origin)}
         )
 
     async def add_tasks(self, tasks: Mapping[str, Any]) -> None:

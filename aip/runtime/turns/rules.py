@@ -12,7 +12,7 @@ from .. import codec
 from ..envelope import Envelope
 from ..guard.approval import with_label
 from ..guard.checks import Callee, Recall
-from ..guard.sessions import plan_rules, sessions_of
+from ..guard.sessions import agent_name, plan_rules, sessions_of
 from ..terms import PLAIN, Function, Terms
 
 if TYPE_CHECKING:
@@ -42,9 +42,9 @@ def under_own_rules(turn: CellTurn) -> Envelope:
 def judge_call(turn: CellTurn, callee: Callee) -> None:
     """Raise an error if a rule refuses the message that this turn handles."""
     if is_outside_event(turn.labels):
-        label_untrusted(turn)
+        label_untrusted(turn, "a webhook")
     if _judged(turn, turn.envelope, callee):
-        _label(turn)
+        _label(turn, f"{agent_name(turn.agent)}.{turn.envelope.capability}")
 
 
 async def recall_call(turn: CellTurn, callee: Callee) -> Recall | None:
@@ -123,7 +123,7 @@ def judge_as_effect(turn: CellTurn, effect: Envelope, callee: Callee) -> None:
     """Raise an error if a rule refuses the effect. The caller writes the audit entry."""
     assert turn.cell.guard.judge is not None
     if turn.cell.guard.judge.judge(effect, callee):
-        _label(turn)
+        _label(turn, f"{agent_name(turn.agent)}.{effect.capability}")
 
 
 def capability_of(turn: CellTurn) -> tuple[Capability | None, Terms]:
@@ -145,16 +145,16 @@ def _judged(turn: CellTurn, envelope: Envelope, callee: Callee) -> bool:
         raise
 
 
-def label_untrusted(turn: CellTurn) -> None:
+def label_untrusted(turn: CellTurn, origin: str) -> None:
     """Give the turn's work the data label `untrusted`, if the policy tracks that label for this work."""
     if (judge := turn.cell.guard.judge) is not None and judge.tracks(turn.envelope):
-        _label(turn)
+        _label(turn, origin)
 
 
-def _label(turn: CellTurn) -> None:
+def _label(turn: CellTurn, origin: str) -> None:
     assert turn.cell.guard.judge is not None
     for reader in turn.readers():
-        turn.cell.guard.judge.label(reader)
+        turn.cell.guard.judge.label(reader, origin)
 
 
 def _arguments(envelope: Envelope, spec: Capability | None) -> Any:

@@ -100,7 +100,7 @@ class TurnServices:
     def note_blocked(self, agent: str, attempt: str) -> None:
         """In a rehearsal, report that this agent's code tried to perform a side effect directly."""
 
-    def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
+    def data_labels(self, envelope: Envelope, more: Sequence[str], origin: str) -> Sequence[str]:
         for label in more:
             if not LABEL.match(label):
                 raise UsageError(
@@ -108,9 +108,9 @@ class TurnServices:
                 )
         if self._labels is None:
             raise UsageError("data labels are unavailable: this cell has no policy that tracks them")
-        return self._labels.data_labels(envelope, more)
+        return self._labels.data_labels(envelope, more, origin)
 
-    def seen_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
+    def seen_labels(self, envelope: Envelope, more: Sequence[str], origin: str = "") -> Sequence[str]:
         """Add the data labels in `more` to the work that `envelope` belongs to. Invalid labels are ignored.
 
         Return all data labels of that work, or () if there is no policy.
@@ -119,7 +119,7 @@ class TurnServices:
             return ()
         seen = self._labels.data_labels(envelope, ())
         missing = [label for label in more if label not in seen]
-        return self._labels.data_labels(envelope, missing) if missing else seen
+        return self._labels.data_labels(envelope, missing, origin) if missing else seen
 
     def label_facts(self) -> int:
         return 0 if self._labels is None else self._labels.label_facts()

@@ -4,9 +4,9 @@ An agent that stores data from one session may reveal it to the next. So its sta
 have changed it, and each turn inherits the labels of the state. A stateless agent passes no labels on.
 
 A turn may have changed the state if it saves a checkpoint, or if the state's fingerprint has changed. The fingerprint is a hash
-of the attributes of the agent and its class, and of its module's containers and strings. It does not cover files or other
-processes. The first fingerprint is taken at the agent's first turn. Later ones are taken only while a turn has a label that the
-state lacks.
+of the attributes of the agent and its class, and of its module's containers and strings. It does not cover files, other
+processes, resources (`aip.resource`), or the cache of a function without arguments, which no turn can pass data to. The first
+fingerprint is taken at the agent's first turn. Later ones are taken only while a turn has a label that the state lacks.
 
 Agents from the same module share its class and module data. So if a turn changes such data, the run's other agents from that
 module inherit the turn's labels too. They do not inherit the label `untrusted`. Otherwise one shared list would make every
@@ -27,10 +27,12 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from ...agent.resources import loaded_values
 from ...base.ids import is_standing
+from ...base.signatures import signature_of
 from ..envelope import Envelope, Kind
 from ..guard.conversations import conversation_owner
-from ..guard.sessions import AGENTS_MAX, UNTRUSTED, state_session
+from ..guard.sessions import AGENTS_MAX, OF_MODULE, OF_STATE, UNTRUSTED, in_state_of, state_session
 
 if TYPE_CHECKING:
     from ...agent import Agent
@@ -42,7 +44,8 @@ if TYPE_CHECKING:
 OBJECTS_MAX = 20_000
 
 _ATOMS = (str, bytes, int, float, type(None))
-_MODULE_DATA = (str, bytes, dict, list, set, tuple, deque, type(cache(id)))
+_CACHE = type(cache(id))
+_MODULE_DATA = (str, bytes, dict, list, set, tuple, deque, _CACHE)
 # A fingerprint of state skips these types, because the whole process is reachable through them.
 _NO_DATA = (type, ModuleType, FunctionType, MethodType, BuiltinFunctionType, FrameType)
 _NO_STATE = (*_NO_DATA, logging.Logger, asyncio.AbstractEventLoop)
@@ -119,7 +122,7 @@ class StateLabels:
                 self._own, self._of_class = own, of_class
             kept = services.seen_labels(state, sorted(labels))
         if inherited := (*kept, *services.seen_labels(module, ())):
-            turn.seen_labels(inherited)
+            services.seen_labels(turn.as_call(turn.agent, ""), inherited, in_state_of(turn.agent))
 
 
 @lru_cache(AGENTS_MAX)
@@ -130,15 +133,15 @@ def _sessions(agent: str, module: str) -> tuple[Envelope, Envelope]:
     share.
     """
     own = state_session(agent)
-    state = Envelope("", Kind.TELL, agent, agent, "", b"", run=f"{own} state")
+    state = Envelope("", Kind.TELL, agent, agent, "", b"", run=own + OF_STATE)
     return state, state if is_standing(agent) else replace(
-        state, run=f"{own.partition('/')[0]}/{module} module"
+        state, run=f"{own.partition('/')[0]}/{module}{OF_MODULE}"
     )
 
 
 def fingerprint(roots: Iterable[object]) -> int | None:
     """Return a hash of the data reachable from these objects, or None if there are too many objects."""
-    queue, seen, marks = list(roots), set[int](), list[object]()
+    queue, seen, marks = list(roots), {*map(id, loaded_values())}, list[object]()
     for value in queue:
         kind = type(value)
         if kind in _ATOMS:
@@ -155,10 +158,16 @@ def fingerprint(roots: Iterable[object]) -> int | None:
 def _held_by(value: Any) -> list[object]:
     if isinstance(value, bytearray):
         return [bytes(value)]
+    if type(value) is _CACHE and _takes_nothing(value.__wrapped__):
+        return []
     return [
         *gc.get_referents(value),
         *(value if type(value) is dict else ()),
     ]  # `gc.get_referents` omits string keys.
+
+
+def _takes_nothing(function: object) -> bool:
+    return isinstance(function, FunctionType) and not signature_of(function).parameters
 
 
 def _is_of_aip(kind: type) -> bool:

@@ -379,7 +379,7 @@ LABELS = Store(
     name="session labels",
     path="state/sessions",
     holds="which sessions have seen untrusted or private data",
-    version=1,
+    version=2,
     files=(
         Files("", r"labels(\.index.*)?", Copy.NONE, Encryption.NONE),
         Files("", r".*\.jsonl", Copy.GROWS, Encryption.NONE),
