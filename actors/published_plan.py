@@ -52,9 +52,7 @@ from aip.errors import (
     UserError,
 )
 from aip.governance.projects import Role
-from aip.migrations.plans import stored_plan
 from aip.orchestration.machine.run_lifecycle import ENDED
-from aip.orchestration.parse import resolve_inputs
 from aip.protocols.mcp.long_runs import WAIT, Wait
 from aip.results.runs import GateView, RunView, TaskView
 from aip.runtime.envelope import work_ids
@@ -70,7 +68,7 @@ from .ipc.peers import Peers
 from .ipc.platform_keys import credentials_of
 from .records.run_spec import RunSpec, Submitter, read_spec, renamed
 from .records.running import find, sockets_of
-from .runs.sub_run import outputs_of, views
+from .runs.sub_run import outputs_of, run_inputs, views
 
 CLIENT = "client/"  # The address prefix of senders that are not agents.
 # A call stops waiting for its run this long before the caller's deadline. That leaves time to tell the caller the id of the
@@ -196,8 +194,7 @@ class PublishedPlan(Agent):
             template = read_spec(templates(self._home), self.config.template)
         except NotFound:
             raise NotFound("this plan is no longer published", hint="see `aip plan published`") from None
-        plan = stored_plan(template.plan_source, template.plan_file)
-        inputs = resolve_inputs(plan, arguments, Path(self.config.folder))
+        inputs = run_inputs(template, arguments, Path(self.config.folder))
         now, person = time.time(), ctx.principal
         run = new_id("r", now, random.Random(os.urandom(16)))
         return msgspec.structs.replace(

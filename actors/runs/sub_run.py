@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -47,6 +48,17 @@ LOOK_S = 10.0  # The long-poll timeout for a child's view. The child answers at 
 AWAY_S = 0.5  # The polling interval for a child without a process, which is restarting or passivated.
 
 
+def run_inputs(template: RunSpec, given: Mapping[str, Any], base: Path | None = None) -> dict[str, Any]:
+    """Return the checked inputs for a run of a stored plan. Raises `UsageError`."""
+    plan = stored_plan(template.plan_source, template.plan_file)
+    inputs = resolve_inputs(plan, given, base)
+    if not plan.tables:
+        return inputs
+    from aip.orchestration.parse.tables import with_tables
+
+    return with_tables(plan, inputs, template.manifests())[0]
+
+
 def child_spec(parent: RunSpec, path: str, key: str, arguments: Any) -> RunSpec:
     """Return the specification for a child run of the plan at `path`. The child's id is derived from `key`.
 
@@ -56,7 +68,7 @@ def child_spec(parent: RunSpec, path: str, key: str, arguments: Any) -> RunSpec:
     if template is None:
         raise NotFound(f"this run was submitted without the plan {path}", hint="submit it again")
     child = child_id(parent.run, key)
-    inputs = resolve_inputs(stored_plan(template.plan_source, template.plan_file), arguments or {})
+    inputs = run_inputs(template, arguments or {})
     by, causes = f"run/{parent.run}", (parent.run, *parent.causes)
     spec = copy_for_run(
         template, parent, child, inputs, by=by, key=f"{parent.run}\0{key}", causes=causes, now=time.time()

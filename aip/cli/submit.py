@@ -52,6 +52,7 @@ CHAOS_POLL_S = 0.05
     examples="""
     aip submit plan.yaml
     aip submit plan.yaml -i topic=bees -i sources=5
+    aip submit plan.yaml -i claims=claims.csv
     aip submit plan.yaml --detach -o json
     aip submit desk.yaml --update
     aip submit desk.yaml --update --finish-old
@@ -186,6 +187,10 @@ def submit(
         if parsed.environment is not None:
             refuse_local_files(parsed.environment)
         warn_of_upload(read_file(plan), plan)
+        if parsed.tables:
+            from ..orchestration.parse.tables import attached
+
+            values = attached(parsed, values)
         submission = {"inputs": values, **options, "detach": detach, "files": folder is not None}
         click.get_current_context().exit(submit_job(session, address, plan, submission, folder))
     with session.started_platform(lambda: check_file(plan, session.client)) as platform:

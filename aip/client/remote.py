@@ -17,7 +17,7 @@ import secrets
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Self
@@ -33,6 +33,7 @@ from ..errors import (
     AIPError,
     ErrorRecord,
     NotFound,
+    PlanInvalid,
     PlatformUnavailable,
     Unavailable,
     Undelivered,
@@ -41,6 +42,7 @@ from ..errors import (
 )
 from ..file import File, links_in
 from ..governance.kill.reset import SignedReset
+from ..orchestration.parse import parse
 from ..runtime import codec
 from ..runtime.batcher import REQUESTS_MAX
 from ..runtime.new_message import MADE_UP
@@ -422,9 +424,14 @@ class RemotePlatform(PlatformAPI):
 
 
 def _with_folder(plan_path: Path, inputs: Json | None) -> Json:
-    warn_of_upload(read_plan(plan_path), plan_path)
+    warn_of_upload(source := read_plan(plan_path), plan_path)
+    if inputs and b"table" in source:
+        from ..orchestration.parse.tables import attached
+
+        with suppress(PlanInvalid):  # The gateway reports an invalid plan.
+            inputs = attached(parse(source, str(plan_path)), inputs)
     return {
-        "plan": read_plan(plan_path).decode(errors="replace"),
+        "plan": source.decode(errors="replace"),
         "file": plan_path.name,
         "inputs": inputs,
         "bundle": b64encode(packed(plan_path.resolve().parent)).decode(),

@@ -11,6 +11,8 @@ from aip.documents.mime import HTML
 
 # The warning for a scanned page. Pages with this exact warning are shown as images to models with vision.
 SCAN = "It is a picture or a scan, whose content is not read."
+# `Reader.sheets` adds `AS_CELLS` to a workbook's media type. The parser then writes each sheet as `SHEET` and a line of JSON.
+AS_CELLS, SHEET = ";cells", "\x01sheet "
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,11 +10,11 @@ import re
 import signal
 import sys
 from html.parser import HTMLParser
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from aip.base.formats.text_file import NotText, decoded, encoding_named
 from aip.base.system.extras import install_command
-from aip.documents.document import Document as Document, LeftOut
+from aip.documents.document import AS_CELLS, SHEET, Document as Document, LeftOut
 from aip.documents.mime import HTML, PDF, UNKNOWN, mime_of
 from aip.errors import InvalidPayload, UsageError
 from aip.migrations.stored_text import stored_text
@@ -167,6 +167,18 @@ class Reader:
         if not any(page.strip() for page in document.pages):
             raise Unreadable.of(name, "scan" if mime == PDF or _has_pictures(document) else "empty")
         return document
+
+    def sheets(self, data: bytes, name: str) -> list[dict[str, Any]]:
+        """Return each sheet of a workbook: its `name`, `is_hidden`, `hidden_rows`, `merges` and `rows`.
+
+        A row is its number from 0 and its texts. The text of a stored number is in a list of its own.
+        """
+        if isinstance(result := self._parse(data, mime_of(data, name) + AS_CELLS), str):
+            raise Unreadable.of(name, result)
+        lines = "".join(result.pages).split("\n")
+        if sheets := [json.loads(line.removeprefix(SHEET)) for line in lines if line.startswith(SHEET)]:
+            return sheets
+        raise Unreadable.of(name, "damaged")
 
     def picture(self, data: bytes, name: str, page: int) -> tuple[bytes, int]:
         """Render one page of a picture or PDF as a JPEG or PNG for a model. Returns the image and the page count."""

@@ -286,6 +286,8 @@ class InputSpec:
     required: bool
     default: Any
     position: Position
+    # For `type: table`, the options of `documents.table.TableOptions`. The schema is then that of a list of objects.
+    table: Mapping[str, Any] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,6 +362,11 @@ class Plan:
     def triggers(self) -> tuple[dict[str, Any], ...]:
         """The triggers in their stored form."""
         return tuple(trigger.stored for trigger in self.typed_triggers)
+
+    @property
+    def tables(self) -> tuple[str, ...]:
+        """The names of the inputs of `type: table`."""
+        return tuple(name for name, spec in self.inputs.items() if spec.table is not None)
 
     @property
     def serves(self) -> tuple[str, ...]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +20,7 @@ from ...migrations.versions import check_version
 from ...storage import stores
 from ...storage.settings import DATABASE_URL, DEFAULT_LIMITS
 from ..framework import text
+from ..framework.arguments import collect_inputs, input_option
 from ..framework.command import Command, chosen_output
 from ..framework.output import DrawnPlanInvalid, show_value
 from ..framework.session import Client, Session, current_session
@@ -256,6 +257,24 @@ def _check_extras(plan: Plan, path: Path, known: Manifests) -> None:
         raise refusal(path, "cannot run in this installation", problems)
 
 
+def _checked_inputs(
+    plan: Plan, path: Path, given: Mapping[str, Any], known: Manifests
+) -> tuple[dict[str, int], list[Problem]]:
+    """Check the given inputs and the defaults of tables. Return the number of rows of each table, and warnings."""
+    from ...orchestration.parse import Problem, resolve_inputs
+    from ...orchestration.parse.tables import with_tables
+
+    optional = replace(
+        plan, inputs={name: replace(spec, required=False) for name, spec in plan.inputs.items()}
+    )
+    values, said = with_tables(plan, resolve_inputs(optional, given), known, path.parent, reads_paths=True)
+    rows = {name: len(values[name]) for name in plan.tables if values[name] is not None}
+    hint = "list them under the input's `ignore`"
+    return rows, [
+        Problem.at("check.unused", plan.inputs[plan.tables[0]].position, line, hint) for line in said
+    ]
+
+
 def _is_embedded(session: Session, plan: Plan) -> bool:
     """Return whether an application has run this plan on the state, or the state is a database without a run of it."""
     if session.is_remote:
@@ -311,6 +330,7 @@ def _against_store(session: Session, path: Path, is_embedded: bool) -> tuple[int
     cls=Command,
     examples="""
     aip plan check plan.yaml
+    aip plan check plan.yaml -i claims=claims.csv
     aip plan check plan.yaml -o json
     aip plan check plan.yaml --embedded --home .aip
     """,
@@ -322,12 +342,18 @@ def _against_store(session: Session, path: Path, is_embedded: bool) -> tuple[int
     help="Import the code as its application does: in place, from this folder, with files such as .env "
     "(default: if an application has run the plan on this state, or a database is named that has no run of it).",
 )
+@input_option("An input to check, such as a table with all its rows; repeatable.")
 @click.option("--no-code", is_flag=True, help="Check only the file, not the capabilities of its agents.")
 @click.option(
     "--clean-env", is_flag=True, help="Import the code without the variables that this shell exports."
 )
 def check(
-    session: Session, path: Path, no_code: bool, clean_env: bool = False, embedded: bool | None = None
+    session: Session,
+    path: Path,
+    no_code: bool,
+    clean_env: bool = False,
+    embedded: bool | None = None,
+    inputs: tuple[tuple[str, str], ...] = (),
 ) -> None:
     """Check a plan and every call in it, and show its models with their prices.
 
@@ -350,6 +376,11 @@ def check(
         setup = Setup("", workdir=os.getcwd() * embedded, is_clean=clean_env, is_embedded=embedded)
         check_file(path, session.client, setup)
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
+    tables: dict[str, int] = {}
+    if inputs or plan.tables:
+        known = {} if no_code else manifests(plan, path, session.client, _setup(plan, path, setup))
+        tables, found = _checked_inputs(plan, path, collect_inputs(inputs), known)
+        warnings += found
     for find in () if no_code else (rule_warnings, effect_warnings):
         warnings += find(session, plan, path, setup if embedded else None)
     if is_stored := not no_code and _has_run(session, plan, bool(embedded)):
@@ -364,7 +395,7 @@ def check(
 
         warnings += trigger_warnings(plan)
     models: dict[str, Any] = {}
-    lines: list[str] = []
+    lines = [f"{name}: {text.count(rows, 'row')}" for name, rows in tables.items()]
     if has_models(plan):
         from .models import described, model_lines
 
@@ -384,6 +415,7 @@ def check(
         "longest_chain": longest,
         "models": models,
         "warnings": [asdict(warning) for warning in warnings],
+        **({"rows": tables} if tables else {}),
     }
     if plan.serves and not no_code and (embedded or is_stored):
         result["replayed"] = replayed

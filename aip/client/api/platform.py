@@ -86,7 +86,7 @@ class Transport(RunStreams, Protocol):
         Warnings, for example about a `data:` folder that is not replicated, go to the logger `aip.submit`.
 
         Args:
-            inputs: Values for the plan's `inputs`, by name.
+            inputs: Values for the plan's `inputs`, by name. A table is a list of rows, or the path of its file.
             idempotency_key: A repeated submission with this key returns the first run.
             by: The person for whom a workflow works; by default the operating system's user. A gateway uses the API key's owner.
             rank_by: Tasks on the longest path start first. `measured` sums a path's earlier durations; `hops` counts its tasks.

@@ -183,6 +183,13 @@ def prepare(
         )
         if problems := _slots_over_budget(plan, spec.demand):
             raise invalid(file, problems)
+        if plan.tables and inputs is not None:
+            from ...orchestration.parse.tables import with_tables
+
+            files = root if is_local else bundle.root
+            resolved, warnings = with_tables(plan, resolved, spec.manifests(), files, reads_paths=is_local)
+            for warning in warnings:
+                warn_once(f"warning: {warning}")
         if plan.triggers:
             from .schedule import of_triggers
 

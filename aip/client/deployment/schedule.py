@@ -37,6 +37,12 @@ def check_schedule(
             hint=f"start it as a service, so that clients can call its agents: aip submit {plan_path}",
         )
     values = dict(inputs)
+    for name in plan.tables:
+        if isinstance(values.get(name, plan.inputs[name].default), str | Path):
+            raise UsageError(
+                f"{plan.name} cannot be scheduled with a file for {name}: each run would repeat today's rows",
+                hint="let a task read the file, or run `aip submit` when a new file has come",
+            )
     if SCHEDULED_AT in plan.inputs:
         if SCHEDULED_AT in values:
             raise UsageError(

@@ -19,7 +19,8 @@ from importlib import import_module
 
 from aip.base.formats.text_file import NotText
 from aip.documents import mime as types
-from aip.documents.document import Document, Refusal
+from aip.documents.document import AS_CELLS, Document, Refusal
+from aip.documents.formats.grid import Grid
 
 _MODULES = {
     types.PDF: "pdf",
@@ -40,6 +41,8 @@ def parse(data: bytes, mime: str) -> Document:
         from aip.documents.formats import picture
 
         return picture.parse(data, mime)
+    Grid.gives_cells = mime.endswith(AS_CELLS)
+    mime = mime.removesuffix(AS_CELLS)
     module = import_module(f"{__name__}.{_MODULES[mime]}")
     try:
         document: Document = module.parse(data, mime)

@@ -11,13 +11,14 @@ split, since a wrong split would separate values from their rows.
 
 from __future__ import annotations
 
+import json
 import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import islice, pairwise
 
-from aip.documents.document import Refusal
+from aip.documents.document import SHEET, Refusal
 from aip.documents.formats.markup import SIDE_BY_SIDE, Omissions, paragraph
 
 CELLS_MAX = (
@@ -42,7 +43,10 @@ def _is_amount(text: str) -> bool:
 class Grid:
     """The cells of a table or sheet. Rows and columns count from 0, and a merge is (top, left, bottom, right), inclusive."""
 
+    gives_cells = False  # The parser process sets this while it reads a workbook for `Reader.sheets`.
+
     def __init__(self) -> None:
+        self.numbers: set[tuple[int, int]] = set()  # The cells of a sheet that store a number.
         self.rows: defaultdict[int, dict[int, str]] = defaultdict(dict)
         self.merges: list[tuple[int, int, int, int]] = []
         self.hidden_rows: set[int] = set()
@@ -69,7 +73,7 @@ class Grid:
             self.merges.append((row, column, row + height - 1, column + width - 1))
 
     def comment(self, row: int, column: int, text: str) -> None:
-        if text := " ".join(text.split()):
+        if (text := " ".join(text.split())) and not self.gives_cells:
             self.rows[row][column] = f"{self.rows[row].get(column, '')} [comment: {text}]".lstrip()
 
     def table(self, is_layout: bool = False) -> list[str]:
@@ -82,6 +86,8 @@ class Grid:
     def sheet(self, name: str, is_hidden: bool, omissions: Omissions) -> list[str]:
         """Return a sheet as Markdown blocks, without empty rows and columns. Titles above a table become paragraphs."""
         rows = sorted(row for row, cells in self.rows.items() if cells)
+        if self.gives_cells:
+            return ["", self._as_cells(name, is_hidden, rows)]
         columns = sorted({column for cells in self.rows.values() for column in cells})
         for row, column in sorted(self.reds):
             omissions.colours([self.rows[row][column].partition(" [comment: ")[0]], ["red"])
@@ -98,6 +104,18 @@ class Grid:
                 f"Sheet {name} shows some numbers {how}. The text has their stored values, whatever a title says."
             )
         return blocks
+
+    def _as_cells(self, name: str, is_hidden: bool, rows: list[int]) -> str:
+        width = max((max(self.rows[row]) + 1 for row in rows), default=0)
+        if len(rows) * width > CELLS_MAX:
+            raise Refusal("bomb")
+        texts = ((row, (self.rows[row].get(column, "") for column in range(width))) for row in rows)
+        cells = [
+            (row, [[text] if (row, column) in self.numbers else text for column, text in enumerate(line)])
+            for row, line in texts
+        ]
+        sheet = {"name": name, "is_hidden": is_hidden, "rows": cells, "merges": self.merges}
+        return SHEET + json.dumps(sheet | {"hidden_rows": list(self.hidden_rows)}, ensure_ascii=False)
 
     def _blocks(self, rows: list[int], columns: list[int], is_sheet: bool) -> Iterator[str]:
         if len(rows) * len(columns) > CELLS_MAX:

@@ -378,6 +378,8 @@ class _OpenDocument:
                 for down in range(row, row + repeats):
                     for across in range(column, column + count):
                         grid.put(down, across, blocks, *size)
+                        if grid.gives_cells and cell.get("value"):
+                            grid.numbers.add((down, across))
                     if line.get("visibility", "visible") != "visible":
                         grid.hidden_rows.add(down)
             column += count
@@ -427,7 +429,7 @@ class _OpenDocument:
         if not text and cell.get("formula") and cell.find("p") is None and not cell.get("value-type"):
             self._omissions.count("formula", "without a value until the file is opened and saved")
             text = f"[not calculated: ={cell.get('formula', '').partition('=')[2]}]"
-        for node in cell:
+        for node in () if grid.gives_cells else cell:
             if node.tag == "annotation":
                 text = f"{text} {' '.join(self._block(node))}".strip()
             elif node.tag != "p":

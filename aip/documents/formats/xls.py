@@ -75,6 +75,7 @@ def _grid(book: Any, sheet: Any) -> Grid:
                 code = getattr(book.format_map.get(look.format_key), "format_str", None)
                 text = cell_text(cell.value, code or BUILT_IN.get(look.format_key, ""), bool(book.datemode))
                 grid.distortions.add(distortion(code or ""))
+                grid.numbers.add((row, column))
                 colour = format_colour(cell.value, code or "") or colour
             elif cell.ctype == xlrd.XL_CELL_BOOLEAN:
                 text = "TRUE" if cell.value else "FALSE"

@@ -111,6 +111,8 @@ def _grid(package: Package, part: str, strings: list[str], looks: list[str], is_
             look = int.from_bytes(record[4:7], "little")
             text = cell_text(value, code := looks[look] if look < len(looks) else "", is_1904)
             grid.distortions.add(distortion(code))
+            if grid.gives_cells:
+                grid.numbers.add((row, unpack_from("<I", record)[0]))
             if format_colour(value, code) == "red":
                 grid.reds.add((row, unpack_from("<I", record)[0]))
         elif kind == _SHARED_STRING:

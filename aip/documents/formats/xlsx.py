@@ -167,6 +167,8 @@ class _Workbook:
                     grid.rows[row][column] = text
                     if self._is_red(cell, code):
                         grid.reds.add((row, column))
+                    if cell.get("t", "n") == "n" and grid.gives_cells:
+                        grid.numbers.add((row, column))
                     if code and cell.get("t", "n") == "n":
                         grid.distortions.add(distortion(code))
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from ...base.formats.json_schema import violations
-from ...base.formats.text_file import nearest, quoted_kind
+from ...base.formats.text_file import encoding_named, nearest, quoted_kind
 from ...errors import UsageError
 from ...runtime.marks import with_unset
 from ..plan import InputSpec, Plan
@@ -35,11 +35,14 @@ from .reader import (
     choice,
     either,
     map_of,
+    named,
     of_kind,
     text,
+    texts,
 )
 from .vocabulary import INPUT_TYPES
 
+TABLE = "table"
 GIVEN_CHARS_MAX = 1_000_000  # The maximum length of a text that is parsed as JSON.
 NESTING_MAX = 64  # The same depth limit as for payloads.
 
@@ -59,7 +62,7 @@ _TRUE, _FALSE = frozenset({"true", "yes", "1", "on"}), frozenset({"false", "no",
 def input_spec(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> InputSpec:
     """Parse an entry of `inputs:`."""
     section = reader.section(node, INPUT, f"inputs.{name}")
-    section.require("type", f"write type: and one of {', '.join(INPUT_TYPES)}")
+    section.require("type", f"write type: and one of {', '.join(INPUT_TYPES)}, {TABLE}")
     required = "default" not in section
     schema = {key: value.plain() for key, value in section.entries.items() if key != "default"}
     # For objects, `required` is a list of names and part of the schema.
@@ -71,6 +74,8 @@ def input_spec(reader: Reader, name: str, node: Node, place: tuple[int, int]) ->
             )
     _check_schema(section, INPUT, is_input=True)
     default = section["default"].plain() if "default" in section else None
+    if schema.get("type") == TABLE:
+        return _table_spec(section, InputSpec(name, schema, required, default, reader.position(place)))
     if "default" in section and not any(problem.line >= place[0] for problem in reader.problems):
         for path, message in violations(default, schema):
             where = ".".join(map(str, (section.what, "default", *path)))
@@ -78,6 +83,25 @@ def input_spec(reader: Reader, name: str, node: Node, place: tuple[int, int]) ->
             hint = "remove the quotes around it" if is_quoted and message.startswith("is a text") else ""
             reader.problem("plan.default", section["default"], f"{where} {message}", hint)
     return InputSpec(name, schema, required, default, reader.position(place))
+
+
+def _table_spec(section: Section, spec: InputSpec) -> InputSpec:
+    """Give an input of `type: table` its options, and the schema of a list of rows."""
+    for key in sorted(section.entries.keys() - {*_OF_TABLES, *_TABLE_KEYS}):
+        hint = f"a table takes {', '.join((*_OF_TABLES, *_TABLE_KEYS))}"
+        section.problem(key, "plan.value", f"{section.path(key)} does not apply to a table", hint)
+    options = {key: value for key in _TABLE_KEYS if (value := section.written(key)) is not None}
+    if "columns" in options:
+        options["columns"] = section.values("columns", options["columns"])
+    if "encoding" in options and not encoding_named(options["encoding"]):
+        message = f"{section.path('encoding')} is not known"
+        section.problem("encoding", "plan.value", message, "write a name such as cp1252 or shift_jis")
+    if not isinstance(spec.default, str | list | None):
+        message = f"{section.path('default')} is not a table"
+        section.problem("default", "plan.default", message, "name a file beside the plan, or list the rows")
+    row = {key: spec.schema[key] for key in ("properties", "required") if key in spec.schema}
+    rows = {key: spec.schema[key] for key in ("description", "minItems", "maxItems") if key in spec.schema}
+    return replace(spec, schema={"type": "array", "items": {"type": "object", **row}, **rows}, table=options)
 
 
 def value_schema(reader: Reader, node: Node, what: str) -> dict[str, Any] | None:
@@ -97,6 +121,11 @@ def _check_schema(found: Section, keywords: ValueType, *, is_input: bool = False
     for key in ("type", *_PLAIN):
         found.written(key)
     _check_pattern(found)
+    is_table = "type" in found and found["type"].value == TABLE
+    if is_table and not is_input and keywords is INPUT:
+        found.problem("type", "plan.value", f"{found.what} cannot be a table", "give it an input of its own")
+    for key in () if is_table else (key for key in _TABLE_KEYS if key in found and keywords is INPUT):
+        found.problem(key, "plan.value", f"{found.path(key)} applies only to a table", "write type: table")
     if found.written("enum") == []:
         message = f"{found.path('enum')} is empty"
         reader.problem("plan.value", found["enum"], message, "add the values that are allowed")
@@ -142,7 +171,8 @@ def resolve_inputs(plan: Plan, given: Mapping[str, Any], base: Path | None = Non
     """Return the value of every input: the given value, or else its default. Raises `UsageError`.
 
     A text for an input of another type is parsed as that type, since a command line only has texts (`-i topic=bees`). A relative
-    path for an input of `format: path` is relative to `base`.
+    path for an input of `format: path` is relative to `base`. A table stays as it is given, or is None: `tables.with_tables`
+    reads it once the agents' types are known.
     """
     for name in given:
         if name not in plan.inputs:
@@ -152,7 +182,9 @@ def resolve_inputs(plan: Plan, given: Mapping[str, Any], base: Path | None = Non
     missing = [name for name, spec in plan.inputs.items() if spec.required and name not in given]
     if missing:
         wanted = " ".join(
-            f"-i {name}={str(plan.inputs[name].schema.get('type', 'value')).upper()}" for name in missing
+            f"-i {name}={'FILE' if spec.table is not None else str(spec.schema.get('type', 'value')).upper()}"
+            for name, spec in plan.inputs.items()
+            if name in missing
         )
         verb = "is" if len(missing) == 1 else "are"
         raise UsageError(
@@ -165,6 +197,12 @@ def resolve_inputs(plan: Plan, given: Mapping[str, Any], base: Path | None = Non
 
 
 def _value(spec: InputSpec, value: Any, is_given: bool, base: Path | None) -> Any:
+    if spec.table is not None:
+        if is_given and (value is None or (isinstance(value, str) and not value.strip())):
+            raise UsageError(
+                f"input {quoted(spec.name)} is empty", hint="name the table's file", input=spec.name
+            )
+        return value if is_given else None
     if not is_given and value is None:
         return None
     kind = spec.schema.get("type")
@@ -305,7 +343,40 @@ _TYPES = ValueType(
 _BELOW = {"$ref": "#/$defs/schema"}
 _SCHEMAS = of_kind(list, "a list of schemas", type="array", items=_BELOW)
 
-INPUT = map_of(_keywords({"$ref": "#/$defs/input"}))
+_OF_TABLES = ("type", "description", "default", "required", "properties", "minItems", "maxItems")
+_TABLE_KEYS = {
+    "sheet": Key(
+        TEXT, "A table is read from this sheet of a workbook. A workbook with one filled sheet needs none."
+    ),
+    "encoding": Key(
+        TEXT, "A table's file has this encoding, such as `cp1252`, unless it is UTF-8 or UTF-16."
+    ),
+    "decimal": Key(choice([".", ","]), "The numbers in a table's texts have this decimal mark."),
+    "date_order": Key(
+        choice(["dmy", "mdy"]), "A table's date such as 03/04/2027 begins with the day, or with the month."
+    ),
+    "hidden_rows": Key(
+        choice(["include", "skip"]),
+        "A table includes or skips a sheet's hidden rows. Otherwise they are refused.",
+    ),
+    "columns": Key(
+        named(r"^.+$", "write the name of a field", TEXT),
+        "These fields of a table's rows come from columns with other names, as in `{amount: Betrag}`.",
+    ),
+    "ignore": Key(texts(), "A table leaves out the columns with these names."),
+}
+
+INPUT = map_of(
+    _keywords({"$ref": "#/$defs/input"})
+    | {
+        "type": Key(
+            choice((*INPUT_TYPES, TABLE)),
+            "The value must have this JSON type, or be a `table`: a list of rows, or a CSV, Excel, JSON Lines or "
+            "Parquet file. Each input needs a type.",
+        ),
+        **_TABLE_KEYS,
+    }
+)
 RESULT_KEYWORDS = map_of(
     {
         **{name: key for name, key in _keywords(_BELOW).items() if name not in ("default", "format")},
