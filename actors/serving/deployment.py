@@ -132,7 +132,7 @@ def _check_ports(home: Home, wanted: Deployment) -> None:
 
 
 def down(home: Home) -> None:
-    """Drain and end the replicas, and Serve itself. Idempotent."""
+    """Drain and end the replicas, and Serve itself unless it has other applications. Idempotent."""
     if read(home) is not None:
         _in_ray(home, "down")
         record_path(home).unlink(missing_ok=True)
@@ -243,11 +243,17 @@ def _deploy(address: str, wanted: Deployment) -> None:
             return "aip:gateway"
 
     http = {"port": wanted.serve_port} if wanted.serve_port else {"location": "NoServer"}
+    if wanted.serve_port and (others := _other_applications()):
+        raise SystemExit(
+            f"Ray Serve already runs {others[0]} on a port of its own, so leave out --serve-port"
+        )
     serve.start(http_options=http)
     serve.run(
         Gateway.bind(),  # type: ignore[attr-defined]  # The decorator adds it.
         name=APPLICATION,
-        route_prefix="/",
+        route_prefix="/"
+        if wanted.serve_port
+        else None,  # The proxy of a team's own Serve must not offer the gateway.
     )
 
 
@@ -270,7 +276,16 @@ def _shut_down(address: str) -> None:
     from ray import serve
 
     ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
-    serve.shutdown()
+    if _other_applications():
+        serve.delete(APPLICATION)
+    else:
+        serve.shutdown()
+
+
+def _other_applications() -> list[str]:
+    from ray import serve
+
+    return [name for name in serve.status().applications if name != APPLICATION]
 
 
 def main() -> None:
