@@ -205,7 +205,8 @@ def _hurry_first_rounds() -> None:
 
 
 def _deploy(address: str, wanted: Deployment) -> None:
-    environment = {DEPLOYMENT: json.dumps(asdict(wanted)), **SERVE_PERIODS}
+    # A Ray that somebody else has started does not know the data directory.
+    environment = {DEPLOYMENT: json.dumps(asdict(wanted)), "AIP_HOME": str(Home.find().root), **SERVE_PERIODS}
     environment["RAY_SERVE_CONTROLLER_CALLBACK_IMPORT_PATH"] = f"{MODULE}:watch_controller"
     if wanted.serve_port:
         environment |= {"RAY_SERVE_ENABLE_HA_PROXY": "1", "RAY_SERVE_THROUGHPUT_OPTIMIZED": "1"}

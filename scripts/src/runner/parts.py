@@ -37,7 +37,7 @@ TESTS_S_MAX = 19 * 60
 FIXED_S_MAX = 16 * 60
 # Durations are recorded on two cores with three lanes, since a part with a platform waits for about a third of its time.
 RECORDED_CORES, RECORDED_LANES = 2, 3
-QUICK_FILE_S_MAX = 10
+QUICK_FILE_S_MAX = 7
 WAITING_CPU_SHARE_MAX = 0.3  # A slow file that uses less of a core runs in a lane for files that wait.
 PART_S, NIGHTLY_PART_S = 150, 240  # Each part pays some seconds for its imports, and the last one ends alone.
 
