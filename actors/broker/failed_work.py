@@ -110,7 +110,7 @@ class FailedWork:
             if progress.state in UNANSWERED:
                 id = (await self._continued(project, id, self._again(project, id, budget, False))).id
             elif progress.state in WAITING and not progress.before:
-                # Nobody must decide a request that may be outdated. The attempt repeats those that it still needs.
+                # The waiting approvals may be outdated, so they are withdrawn. The attempt asks again for those that it needs.
                 waits = tuple(wait for wait in progress.waits if wait.kind != "approval")
                 await project.commit(project.messages.resume(id, self._broker.clock(), waits=waits))
                 project.delivery.serve(message.line)

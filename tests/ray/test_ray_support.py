@@ -1,4 +1,4 @@
-"""examples/support on the real platform, with a scripted model: approvals without a policy file, and a kill -9."""
+"""A shop's assistant on the real platform, with a scripted model: approvals without a policy file, and a kill -9."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from aip.errors import Denied
 
 pytestmark = pytest.mark.ray
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "support"
+EXAMPLE = Path(__file__).with_name("agents_support")
 
 
 def calls(name: str, **arguments: object):
@@ -36,11 +36,6 @@ def copy_for(url: str, folder: Path) -> Path:
     for plan in (folder / "support").glob("*.yaml"):
         plan.write_text(plan.read_text().replace("http://127.0.0.1:8080/v1", url))
     return folder / "support"
-
-
-def test_the_example_has_fifty_lines_at_most():
-    files = [*EXAMPLE.glob("*.py"), *EXAMPLE.glob("*.yaml")]
-    assert sum(len(file.read_text().splitlines()) for file in files) <= 50
 
 
 def test_a_refund_is_denied_then_approved_and_paid_once_despite_a_kill(platform, home, tmp_path):

@@ -37,7 +37,7 @@ def ends_attempt(error: AIPError, turn: RecordedTurn, writer: EntryWriter) -> bo
     # Like a kill order, a lapsed lease must not set off the code's compensations.
     if error.code == "refused.lease":
         return True
-    # Nor must an outage, which the work waits out.
+    # The work waits an outage out, so that must not set them off either.
     if error.code.startswith("effect.") and service_away(error):
         return True
     # `BudgetExceeded` is exempt from ending the attempt: the refused call did not run, so the code can safely continue.
