@@ -5,6 +5,7 @@ export const KEY = `aip.key${ROOT}`
 const SILENCE_MS = 40_000 // The gateway writes to an event stream at least every 15 s. A silence this long means a lost connection.
 const STREAMS_MAX = 4 // Browsers allow six connections per host across all tabs. Two stay free for ordinary requests.
 const AGAIN_MS_MAX = 8_000
+const FLOAT_DIGITS = 17 // The most significant digits that a float needs.
 
 export class Problem extends Error {
   constructor(status, {detail, hint = '', code = ''}) {
@@ -53,10 +54,17 @@ export async function request(path, {method = 'GET', body, signal, key} = {}) {
   throw new Problem(answer.status, told)
 }
 
-export const get = async (path, options) => (await request(path, options)).json()
-/** Parse JSON so that numbers beyond the safe integer range keep their digits when serialized again. This needs `JSON.rawJSON`. */
+const digits = number => number.replace(/e.*|\D/gi, '').replace(/^0+|0+$/g, '')
+const isRounded = (value, source) => Math.abs(value) > Number.MAX_SAFE_INTEGER || (source.length > FLOAT_DIGITS && digits(source).length > FLOAT_DIGITS)
+/**
+ * Parse JSON without rounding. A number that JavaScript cannot hold becomes a `JSON.rawJSON`, which keeps its digits when it is
+ * serialized again, and in `text` and `number` of parts.js. Every response, event and typed value is parsed with this function.
+ */
 export const exactly = source => JSON.parse(source, (_, value, read) =>
-  (typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER && JSON.rawJSON ? JSON.rawJSON(read.source) : value))
+  (typeof value === 'number' && read && isRounded(value, read.source) ? JSON.rawJSON(read.source) : value))
+/** Read the body of a response of `request`. Use it in place of `Response.json`, which rounds. */
+export const bodyOf = async answer => exactly(await answer.text())
+export const get = async (path, options) => bodyOf(await request(path, options))
 /**
  * Read the result of an effect as JSON, or else as a text, by the rules of `read_result` in cli/effects.py.
  * @param {string} typed
@@ -65,7 +73,6 @@ export const exactly = source => JSON.parse(source, (_, value, read) =>
 export function resultOf(typed, schema) {
   const kinds = (schema?.anyOf ?? [schema]).map(part => part?.type).filter(type => type !== 'null')
   const isText = kinds.length > 0 && kinds.every(type => type === 'string')
-  const digits = number => number.replace(/e.*|\D/gi, '').replace(/^0+|0+$/g, '')
   const exact = (_, value, read) => {
     if (typeof value !== 'number') return value
     if (!read) throw Error('This browser may round numbers: use aip effects resolve')
@@ -82,7 +89,7 @@ export function resultOf(typed, schema) {
   }
   return isText && value !== null && typeof value !== 'string' ? typed : JSON.parse(typed, exact)
 }
-export const post = async (path, body = {}, options = {}) => (await request(path, {method: 'POST', body, ...options})).json()
+export const post = async (path, body = {}, options = {}) => bodyOf(await request(path, {method: 'POST', body, ...options}))
 
 /** Fetch an API path and save the response as the file `name`. A plain link would not send the API key. */
 export async function download(path, name) {
@@ -199,7 +206,7 @@ async function read(path, each, signal, once) {
           connected('away')
           throw new Problem(503, JSON.parse(data))
         }
-        if (data && !event.startsWith('event: ')) each(JSON.parse(data))
+        if (data && !event.startsWith('event: ')) each(exactly(data))
         if (data && once) return
       }
     }

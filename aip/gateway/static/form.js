@@ -11,11 +11,11 @@ const fieldOf = (name, schema, required) => ({
   name, required, label: schema.title ?? schema.description ?? (name === 'answer' ? 'Answer' : name),
   options: schema.enum ?? (schema.type === 'boolean' ? [true, false] : undefined),
   type: ['integer', 'number'].includes(schema.type) ? 'number' : 'text', step: schema.type === 'integer' ? 1 : 'any',
-  value: schema.default ?? '',
+  value: schema.default?.rawJSON ?? schema.default ?? '',
 })
 
 export function valueOf(schema, values) {
-  const read = (fieldSchema, typed) => (fieldSchema.enum || !['string', undefined].includes(fieldSchema.type) ? JSON.parse(typed) : typed)
+  const read = (fieldSchema, typed) => (fieldSchema.enum || !['string', undefined].includes(fieldSchema.type) ? exactly(typed) : typed)
   if (schema.type !== 'object' || !schema.properties) return read(schema, values.answer)
   const given = Object.entries(values).filter(([, typed]) => typed !== '')
   return Object.fromEntries(given.map(([name, typed]) => [name, read(schema.properties[name], typed)]))

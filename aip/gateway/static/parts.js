@@ -7,8 +7,9 @@ export const CONSOLE = `${ROOT}/console`
 
 // These control characters are replaced, so that an agent's text cannot move, hide or reverse the text around it. The CLI does the same.
 const UNSAFE = /[\0-\x08\x0b-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2028\u2029\u2066-\u2069]/g
+const plain = value => (JSON.isRawJSON?.(value) ? value.rawJSON : value) // See `exactly` in api.js.
 export const text = value =>
-  String(value ?? '').replace(UNSAFE, char => (char < ' ' ? String.fromCharCode(0x2400 + char.charCodeAt()) : '\ufffd'))
+  String(plain(value) ?? '').replace(UNSAFE, char => (char < ' ' ? String.fromCharCode(0x2400 + char.charCodeAt()) : '\ufffd'))
 
 // States
 
@@ -59,11 +60,11 @@ export function duration(s) {
 }
 
 export function money(micro) {
-  const dollars = (micro ?? 0) / 1e6
+  const dollars = plain(micro ?? 0) / 1e6
   return `$${dollars === 0 || dollars >= 0.1 ? dollars.toFixed(2) : dollars.toPrecision(2)}`
 }
 
-export const number = value => value.toLocaleString('en')
+export const number = value => plain(value).toLocaleString('en')
 export const count = (value, singular, many = `${singular}s`) => `${number(value)} ${value === 1 ? singular : many}`
 export const size = bytes =>
   bytes < 1_024 ? `${bytes} bytes` : bytes < 2 ** 20 ? `${Math.round(bytes / 1_024)} KiB` : `${(bytes / 2 ** 20).toFixed(1)} MiB`
