@@ -396,7 +396,7 @@ class LedgerKeeper:
                 if usd_micro := hold.amounts.get(USD):
                     tenant, charge = (
                         hold.account.tenant or _tenant_of(hold.account.payer),
-                        Charge("", 0, 0, usd_micro),
+                        Charge("", 0, 0, usd_micro, is_estimated=True),
                     )
                     self._write(Used(f"{name}+1", tenant, None, charge, hold.account.run), now)
         self._orphans = orphans

@@ -65,7 +65,9 @@ class ModelProxy:
             self.spent.update(usd_micro=used.usd_micro, tokens=used.tokens, model_calls=used.requests)
             if used.tokens or used.usd_micro:
                 work = self.transcript.work
-                cell.ledger.count(work.tenant, work.person, Charge.of(request.model, result["usage"]))
+                cell.ledger.count(
+                    work.tenant, work.person, Charge.of(request.model, result["usage"], not used.reported)
+                )
             self.estimated += not used.reported
             self.shortened += bool(exchange.added) and result["finish"] == "length"
             failure = failure or exchange.failure

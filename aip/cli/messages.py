@@ -45,6 +45,7 @@ STATES = (
     "refused",
     "cancelled",
     "expired",
+    *("ready", "running", "waiting"),  # The messages that `aip status` counts under these names.
 )
 
 

@@ -173,6 +173,7 @@ class _Page:
         name = ".".join(filter(None, (step["agent"], step["capability"]))) or step["name"]
         took = step["ended_at_s"] and text.duration(step["ended_at_s"] - step["started_at_s"])
         state = "corrected by a person" if step.get("corrected") else step["state"]
+        state = "answered from its record, not done again" if step.get("from_record") else state
         state = "dropped by a retry" if step["dropped"] else state
         if state == "open" and step["attempt"] == running_attempt:
             state = f"open for {text.duration(max(0.0, time.time() - step['started_at_s']))}"

@@ -26,6 +26,16 @@ if TYPE_CHECKING:
 
 # A heap is rebuilt once it has this many entries more than twice the times that are in use.
 STALE_TIMES_MAX = 64
+KINDS = ("ready", "running", "waiting")
+
+
+def kind_in_backlog(message: Message, progress: MessageProgress) -> str:
+    """Return the one of `KINDS` under which a message is counted, or "" if it is not counted."""
+    to, state = message.recipient, progress.state
+    if state in ENDED or message.keep_s or to.startswith(EVENTS) or is_url(to):
+        return ""
+    is_ready = state is State.ACCEPTED or (state is State.SCHEDULED and progress.is_stalled)
+    return "ready" if is_ready else "running" if state is State.WORKING else "waiting"
 
 
 class _Counts:
@@ -66,14 +76,12 @@ class BacklogIndex:
 
     def count(self, message: Message, progress: MessageProgress, count: int) -> None:
         """Add `count` messages that have this recipient and progress. A negative `count` removes them."""
-        to, state = message.recipient, progress.state
-        if state in ENDED or message.keep_s or to.startswith(EVENTS) or is_url(to):
+        if not (kind := kind_in_backlog(message, progress)):
             return
-        if (counts := self._counts.get(address := _without_key(to))) is None:
+        if (counts := self._counts.get(address := _without_key(message.recipient))) is None:
             counts = self._counts[address] = _Counts()
-        is_ready = state is State.ACCEPTED or (state is State.SCHEDULED and progress.is_stalled)
-        counts.by_kind["ready" if is_ready else "running" if state is State.WORKING else "waiting"] += count
-        if is_ready:
+        counts.by_kind[kind] += count
+        if is_ready := kind == "ready":
             # A failed attempt does not make a message younger, but the end of a wait does.
             counts.add_ready(max(age_from(message, progress), 0.0 if progress.error else progress.at), count)
         if is_ready and progress.is_stalled and (service := service_away(progress.error)):

@@ -17,6 +17,7 @@ from ..results.messages import MessageRow
 from ..runtime.guard.conversations import is_of_another
 from ..runtime.guard.credential import person_of
 from ..runtime.work_filter import AgentPattern, WorkFilter
+from .backlog import KINDS, kind_in_backlog
 from .states import Message, MessageProgress, State
 
 _accepted_at = attrgetter("accepted_at")
@@ -50,9 +51,10 @@ def selector(
 
     `public` returns the public form of an address. `member` is the reader, if other people's conversations are hidden from them.
     """
-    if wanted.state and wanted.state not in State:
+    is_of_backlog = wanted.state in KINDS  # A backlog counts a message only for its recipient.
+    if wanted.state and not is_of_backlog and wanted.state not in State:
         raise UsageError(
-            f"no message has the state {wanted.state!r:.40}", hint=f"use one of {', '.join(State)}"
+            f"no message has the state {wanted.state!r:.40}", hint=f"use one of {', '.join((*State, *KINDS))}"
         )
     person = person_name(wanted.person)
     # A row shows its sender, but not for whom an agent has sent it. A member must not learn that about others from a filter.
@@ -64,9 +66,13 @@ def selector(
 
     def fits(message: Message, progress: MessageProgress) -> bool:
         return (
-            wanted.state in ("", progress.state)
+            wanted.state in ("", kind_in_backlog(message, progress) if is_of_backlog else progress.state)
             and wanted.overlaps(message.accepted_at, progress.at)
-            and (not pattern.name or is_named(message.recipient) or is_named(message.sender))
+            and (
+                not pattern.name
+                or is_named(message.recipient)
+                or (not is_of_backlog and is_named(message.sender))
+            )
             and (not person or is_from(message.sender) or is_for(message.credential))
             and not (member and (is_hidden(message.sender) or is_hidden(message.recipient)))
             and not (message.cancels and progress.state is State.DONE)  # This clean-up needs no attention.

@@ -244,10 +244,10 @@ class _CallBilling:
         before, self._written = self._written, self.exchange.used.output_tokens
         written = self._written - before
         usage = {**spent, "input_tokens": spent.get("tokens", 0) - written, "output_tokens": written}
-        charge = Charge.of(self._model, usage) if any(spent.values()) else None
+        reported_before, self._reported = self._reported, self.exchange.reported_requests
+        is_estimated = self._reported == reported_before
+        charge = Charge.of(self._model, usage, is_estimated) if any(spent.values()) else None
         spent = {**spent, MODEL_CALLS: 1} if spent.get("tokens") else spent
         self._turn.cell.services.unhold(self._turn.envelope, held, spent, charge)
-        reported_before, self._reported = self._reported, self.exchange.reported_requests
         if charge is not None:
-            is_estimated = self._reported == reported_before
             await note_charge(self._turn, {**usage, "requests": 1, "estimated_requests": int(is_estimated)})

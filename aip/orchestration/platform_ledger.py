@@ -31,11 +31,11 @@ from ..base.formats.amounts import OF_TRIGGER, PER_DAY, PER_MONTH, PER_PERSON, f
 from ..base.principals import TRIGGERS, folded, trigger_id
 from ..errors import BudgetExceeded, BulkheadFull
 from ..results.approvals import BudgetStatus
-from ..runtime.journal.records import Form, Record
+from ..runtime.journal.records import Form, Lift, Record
 from ..runtime.spending import DAY_S, Charge, Days, Spending, period_end_s
 from .budget import AMOUNT_MAX
 
-FORM = Form()
+FORM = Form((Lift(),))  # Version 2 has the estimated part of each sum of the spending report.
 CHANGE = 1
 USD = "usd_micro"
 NEARLY_PERCENT = 80

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, date, datetime, timedelta
+from itertools import zip_longest
 from typing import Any, TypeVar
 
 import msgspec
@@ -24,7 +25,8 @@ DAYS_MAX = 92  # Enough days for any three months.
 # Every journal snapshot contains all rows, at about 60 bytes each. Beyond this limit, the oldest days are anonymised and
 # merged.
 ROWS_MAX = 50_000
-UNITS = ("calls", "input_tokens", "output_tokens", "usd_micro")
+# `estimated_usd_micro` is the part of the cost that no vendor has reported. The rows of earlier releases lack it.
+UNITS = ("calls", "input_tokens", "output_tokens", "usd_micro", "estimated_usd_micro")
 TOOL_CALLS = "tool_calls"
 MODEL_CALLS = "model_calls"  # The budget unit for model calls, counted only if a run's budget limits it.
 # The cap on one call's amounts. An agent can pose as a model and report any usage, and sums must fit in 64 bits.
@@ -37,21 +39,22 @@ Key = tuple[str, str | None, str]
 Days = dict[int, dict[Key, list[int]]]
 
 
-class Charge(msgspec.Struct, frozen=True, array_like=True):
+class Charge(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The token usage and cost of one model call."""
 
     model: str
     input_tokens: int
     output_tokens: int
     usd_micro: int
+    is_estimated: bool = False  # True if the call was stopped, or if its vendor has reported no usage.
 
     @classmethod
-    def of(cls, model: str, usage: Mapping[str, Any]) -> Charge:
-        amounts = (usage.get(unit) for unit in UNITS[1:])
-        return cls(
-            model[:NAME_CHARS_MAX],
-            *(min(max(amount, 0), AMOUNT_MAX) if isinstance(amount, int) else 0 for amount in amounts),
+    def of(cls, model: str, usage: Mapping[str, Any], is_estimated: bool = False) -> Charge:
+        amounts = (usage.get(unit) for unit in UNITS[1:4])
+        read, written, usd_micro = (
+            min(max(amount, 0), AMOUNT_MAX) if isinstance(amount, int) else 0 for amount in amounts
         )
+        return cls(model[:NAME_CHARS_MAX], read, written, usd_micro, is_estimated)
 
 
 class Spending:
@@ -62,9 +65,8 @@ class Spending:
         today, key = int(at_s // DAY_S), (tenant, person, charge.model)
         rows = self.days.setdefault(today, {})
         is_new = key not in rows
-        _add(
-            rows, key, [int(bool(charge.model)), charge.input_tokens, charge.output_tokens, charge.usd_micro]
-        )
+        amounts = [int(bool(charge.model)), charge.input_tokens, charge.output_tokens, charge.usd_micro]
+        _add(rows, key, [*amounts, charge.usd_micro * charge.is_estimated])
         if not is_new:
             return
         for day in sorted(self.days):
@@ -119,7 +121,7 @@ class Spending:
 
 def _add(rows: dict[K, list[int]], key: K, amounts: list[int]) -> None:
     before = rows.get(key) or [0] * len(UNITS)
-    rows[key] = [min(old + other, SUM_MAX) for old, other in zip(before, amounts, strict=True)]
+    rows[key] = [min(old + other, SUM_MAX) for old, other in zip_longest(before, amounts, fillvalue=0)]
 
 
 def _of_person(person: str, tenant: str | None) -> Callable[[Key], bool]:
@@ -139,7 +141,7 @@ def _named(amounts: list[int]) -> dict[str, int]:
 
 
 def _costliest_first(name: str, rows: Mapping[Any, list[int]]) -> Iterator[Json]:
-    for key, amounts in sorted(rows.items(), key=lambda row: row[1][::-1], reverse=True):
+    for key, amounts in sorted(rows.items(), key=lambda row: row[1][3::-1], reverse=True):
         yield {name: key, **_named(amounts)}
 
 

@@ -51,6 +51,14 @@ def test_old_days_expire_and_the_row_limit_drops_names_but_keeps_totals(
     assert len(sums.report("", T0 + 99 * DAY_S, 1)["people"]) == 5
 
 
+def test_estimates_are_summed_apart_also_on_the_rows_of_an_earlier_release() -> None:
+    sums = Spending({int(T0 // DAY_S): {("", person, "large"): [1, 0, 0, 50] for person in ("ada", "bob")}})
+    sums.add("", "ada", Charge("large", 0, 0, 60, is_estimated=True), T0)
+    sums.add("", "bob", Charge("large", 0, 0, 70), T0)
+    rows = sums.report("", T0)["people"]
+    assert [(row["usd_micro"], row["estimated_usd_micro"]) for row in rows] == [(120, 0), (110, 60)]
+
+
 def test_implausible_usage_numbers_are_clamped() -> None:
     usage = {"input_tokens": "many", "output_tokens": -4, "usd_micro": 2**64 - 1}
     assert Charge.of("large", usage) == Charge("large", 0, 0, spending.AMOUNT_MAX)

@@ -15,6 +15,7 @@ from sandbox_kit import needs_container
 from scripted_server import Say, Stall, scripted
 
 import aip
+from aip.actors.records.stored_ledger import stored_ledger
 from aip.cli.framework.session import Session
 from aip.cli.main import aip as command_line
 from aip.models.input.chat_history import CUT_MARK
@@ -80,6 +81,11 @@ def test_costs_and_truncation_marks_reach_the_clients(tmp_path, monkeypatch):
             time.sleep(0.02)
         assert stopped["estimated_requests"] == 1
         assert 0 < stopped["output_tokens"] < OUTPUT_TOKENS
+        while not (total := stored_ledger(platform.home).spending.report("", time.time(), 2)["total"])[
+            "estimated_usd_micro"
+        ]:
+            time.sleep(0.02)
+        assert total["estimated_usd_micro"] == stopped["usd_micro"]
         assert typed("conversations", "list").count("about $") == 1
 
         (web := FastAPI()).mount("/aip", aip.routes(home=tmp_path))

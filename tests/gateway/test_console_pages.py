@@ -67,9 +67,9 @@ def link(scene: Scene, port: int) -> Iterator[str]:
 
 
 def signed_in(browser: Any, link: str, **options: Any) -> Any:
-    """A page in a browser profile of its own."""
+    """A page in a browser profile of its own, on the list of runs."""
     page = browser.new_context(**options).new_page()
-    page.goto(link)
+    page.goto(link.replace("#", "?runs#"))
     page.locator("main h1").wait_for()
     return page
 

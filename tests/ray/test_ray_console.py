@@ -88,7 +88,7 @@ def page(link: str) -> Iterator[Any]:
         page.on("console", lambda said: strays.append(said.text) if "Policy" in said.text else None)
         page.on("pageerror", lambda error: strays.append(str(error)))
         page.on("dialog", lambda dialog: strays.append(dialog.message))
-        page.goto(link)
+        page.goto(link.replace("#", "?runs#"))
         yield page
         browser.close()
     assert strays == []
@@ -128,7 +128,7 @@ def test_console_follows_approves_retries_and_stops_runs(
         PLAN.replace("letters", "slow").replace("capability: read, with:", "capability: wait } #")
     )
     slow = running.submit(tmp_path / "plan.yaml", {"flag": ""})
-    page.get_by_role("link", name="Runs").click()
+    page.locator("nav.main").get_by_role("link", name="Runs").click()
     page.keyboard.press("/")
     page.keyboard.type(slow)
     page.locator(f"#run-{slow}").click()

@@ -6,6 +6,8 @@ import json
 import os
 import shutil
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -306,6 +308,54 @@ def test_a_lost_node_costs_no_checkpoint(cluster: Platform, pair: tuple[str, str
     until(lambda: cluster.status()["nodes"][lost]["state"] == "lost")
     assert cluster.call(here, "add", {"amount": 0}, timeout_s=200.0) == value
     assert node_of(cluster, here) != lost
+
+
+@pytest.mark.nightly
+def test_the_console_shows_two_nodes_of_which_one_dies(cluster: Platform, pair: tuple[str, str]) -> None:
+    sync_api = pytest.importorskip("playwright.sync_api")
+    if not (
+        chromium := shutil.which("chromium")
+        or shutil.which("chromium-browser")
+        or shutil.which("google-chrome")
+    ):
+        pytest.skip("there is no Chromium on this machine")
+    for address in pair:
+        cluster.call(address, "add", {"amount": 0}, timeout_s=200.0)
+    dying, living = (node_of(cluster, address) for address in pair)
+    command = [sys.executable, "-P", "-m", "aip.cli", "console", "--no-browser", "--port", "0"]
+    environment = {**os.environ, "AIP_HOME": str(cluster.home.root), "AIP_CONTEXT": "local"}
+    with (
+        sync_api.sync_playwright() as playwright,
+        subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as serving,
+    ):
+        try:
+            page = playwright.chromium.launch(
+                executable_path=chromium, chromium_sandbox=os.getuid() != 0
+            ).new_page()
+            page.goto(serving.stdout.readline().strip())
+
+            def shows(label: str, text: str) -> None:
+                sync_api.expect(page.get_by_label(label)).to_contain_text(text, timeout=120_000)
+
+            shows("Nodes", f"{dying} answers")
+            shows("Nodes", f"{living} answers")
+            local_nodes.kill(cluster.record, local_node(cluster.record, dying.removeprefix("node-")))
+            shows("Problems", f"{dying} is lost")
+            shows("Nodes", f"{dying} lost for")
+            shows("Nodes", f"{living} answers")
+            page.screenshot(path="/tmp/home-nodes.png", full_page=True)  # SHOT
+            page.get_by_role("button", name="Stop…").click()
+            page.fill("dialog [name=agent]", "nobody")
+            page.get_by_role("button", name="Stop now").click()
+            sync_api.expect(page.get_by_role("alert")).to_contain_text(
+                f"{dying} cannot be reached", timeout=120_000
+            )
+            page.get_by_role("button", name="Lift the order on nobody").click()
+            page.get_by_role("dialog").get_by_role("button", name="Lift the order").click()
+            page.get_by_text("The order on nobody is lifted").wait_for()
+        finally:
+            serving.send_signal(signal.SIGINT)
+    local_nodes.start(cluster.record, OPTIONS)
 
 
 @pytest.mark.nightly

@@ -45,7 +45,7 @@ class AgentOperations:
             "backlog": full["backlog"] and [row for row in full["backlog"] if row["project"] == name],
             "slow_steps": [step for step in full.get("slow_steps", ()) if step["project"] == name],
             "agents": len(await self.perform(AgentOperations.agents)),
-            "kill_orders": [order for order in full["kill_orders"] if _concerns(order["target"], name)],
+            "kill_orders": [order for order in full["kill_orders"] if concerns(order["target"], name)],
         }
         shared = {key: dict(full)[key] for key in ("platform_id", "since_s", "idle_stop_s", "checks")}
         return cast("Status", shared | own)
@@ -154,7 +154,7 @@ def _check_acts_for(session: Session, agent: str) -> None:
         )
 
 
-def _concerns(target: str, project: str) -> bool:
+def concerns(target: str, project: str) -> bool:
     """Return whether the members of a project may see a kill order on `target`."""
     return target in ("platform", f"tenant:{project}") or (
         project == "default" and not target.startswith("tenant:")

@@ -109,6 +109,7 @@ class MessageOperations:
 
         Args:
             state: Only messages in this state. An unknown state raises `UsageError`.
+                `ready`, `running` and `waiting` list the messages to `agent` that the status counts under these names.
             agent: Only messages to or from `SERVICE.AGENT`, `AGENT` or `SERVICE`. A key selects one agent: `shop.order/A17`.
             person: Only messages that this person has sent, or that agents have sent for them.
             since_s: Only messages that last changed at or after this Unix time.

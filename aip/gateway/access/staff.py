@@ -37,9 +37,11 @@ ALLOWED = {
         approvals inbox inbox/files/{sha256} inbox/context inbox/conversation inbox/history inbox/decision inbox/receipt
         chat/agents chat/files/{sha256} chat/memory chat/conversations chat/conversations/{conversation}
         chat/conversations/{conversation}/turns/{turn}/events
+        status project/orders messages/failed
     """,
     "POST": """
         console/keys console/names runs/{run}/cancel runs/{run}/pause runs/{run}/resume runs/{run}/retry kill
+        kill/lift
         selections/{verb}
         approvals/{work}/{approval} effects/{doubt}/resolve restored stranded/{work} messages/retry messages/dismiss
         chat/turns chat/files chat/memory/forget chat/conversations/{conversation}/resume chat/conversations/{conversation}/stop

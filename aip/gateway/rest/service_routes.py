@@ -11,8 +11,12 @@ from starlette.responses import Response
 
 from aip.actors.records.run_spec import RunSpec, read_spec
 
+from ...base.ids import served_key
+from ...client.api.agents import concerns
+from ...client.kill_switch import kill_switch
 from ...client.monitoring import Monitor
 from ...errors import NotFound
+from ...governance.kill.orders import PLAN, PLATFORM, capability_targets, names_of
 from ...governance.projects import Role
 from ...orchestration.machine.run_lifecycle import ENDED
 from ...orchestration.stored_runs.service_activity import PERIOD, PERIODS, Json, activity, health
@@ -53,7 +57,53 @@ async def service_activity(request: Request) -> Response:
     return json_response(await service.in_thread(figures, await run_of(request)))
 
 
+async def orders(request: Request) -> Response:
+    service, caller = service_of(request), caller_of(request, "runs", Role.VIEWER)
+    standing = await asyncio.to_thread(lambda: kill_switch(service.home, caller.person).orders())
+    runs, project = await service.unfinished_runs(caller) if standing else [], caller.project.name
+    specs = await asyncio.to_thread(lambda: [spec for _, spec in _specs(service.home, runs)])
+    rows: list[Json] = [
+        {**order, "services": [found for spec in specs if (found := covered(spec, project, order["target"]))]}
+        for order in standing
+    ]
+    sees_all = not caller.project.tenant and caller.role is Role.ADMIN
+    return json_response(
+        [row for row in rows if sees_all or row["services"] or concerns(row["target"], project)]
+    )
+
+
+def covered(spec: RunSpec, project: str, target: str) -> Json | None:
+    """Return the part of a service that a kill order on `target` names, or None (`aip/governance/kill/orders.py`).
+
+    The order covers all of the `agents`, and one key or capability of those that are `in_part`.
+    """
+    agents, in_part, manifests = list[str](), list[str](), spec.manifests()
+    of_service = {PLATFORM, f"tenant:{project}", f"run/{spec.run}", PLAN + spec.plan}
+    for name, kind in spec.types.items():
+        public, address = f"{spec.plan}.{name}", f"{kind}/{served_key(spec.run, name, 'any')}"
+        pools = (f"pool:{use.spec.pool}" for use in spec.pools if kind in use.spec.types)
+        names = {public, *pools, *(known for known in names_of(address) if "/" not in known)}
+        of_capabilities = (
+            known
+            for capability in manifests[name].get("capabilities", ())
+            for called in (kind, public)
+            for known in capability_targets(called, capability, name)
+        )
+        if target in of_service or target in names:
+            agents.append(public)
+        elif target.partition("/")[0] in names or target in of_capabilities:
+            in_part.append(public)
+    is_whole = all(f"{spec.plan}.{name}" in agents for name in spec.serves)
+    found = {"run": spec.run, "plan": spec.plan, "agents": agents, "in_part": in_part, "is_whole": is_whole}
+    return found if agents or in_part else None
+
+
 def _services(home: Home, runs: list[RunRow]) -> Iterator[Json]:
+    for row, spec in _specs(home, runs):
+        yield {**row, "agents": _agents(spec), "models": spec.models(), "release": _release(spec)}
+
+
+def _specs(home: Home, runs: list[RunRow]) -> Iterator[tuple[RunRow, RunSpec]]:
     for row in sorted(runs, key=lambda row: row["plan"]):
         if row["tasks"] or row["state"] in (*ENDED, "unreadable"):
             continue
@@ -62,7 +112,15 @@ def _services(home: Home, runs: list[RunRow]) -> Iterator[Json]:
         except NotFound:  # The run was removed meanwhile.
             continue
         if spec.serves:
-            yield {**row, "agents": _agents(spec), "models": spec.models()}
+            yield row, spec
+
+
+def _release(spec: RunSpec) -> Json:
+    return {
+        "id": spec.release or spec.bundle,
+        "since_s": spec.changed_s[1] if spec.changed_s else spec.submitted_at,
+        "by": spec.updated_by or spec.submitted_by,
+    }
 
 
 def _agents(spec: RunSpec) -> list[Json]:
@@ -80,9 +138,14 @@ def _agents(spec: RunSpec) -> list[Json]:
 
 SERVICE_ROUTES = [
     Operation(
+        "/project/orders",
+        orders,
+        "The kill orders in force for the project, each with the services and agents that it names",
+    ),
+    Operation(
         "/services",
         services,
-        "Services that have not ended, with their agents and models",
+        "Services that have not ended, with their agents, models and release",
         parameters=[
             Parameter(
                 "health", f"With the failures among the latest turns of the first {HEALTHS_MAX}", "boolean"

@@ -1,20 +1,23 @@
 // Shows the health of a service, and its turns, failures, latency and cost over time.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {get, keep} from './api.js'
+import {shownState} from './orders.js'
 import {address, count, duration, figure, icon, joined, moment, money, number, text, tone} from './parts.js'
 
 const EVERY_MS = 15_000
 const PERIODS = {'1h': 'Last hour', '24h': 'Last 24 hours', '7d': 'Last 7 days', '30d': 'Last 30 days'}
 const FAILING_SHARE = 0.05 // A service is shown as failed once this share of its turns has failed. Fewer failures appear only as text.
 
-/** @typedef {{turns: number, failed: number, last_at_s: number | null, damaged: number, failed_calls: number}} Health */
+/** @typedef {{run: string, turns?: number, failed?: number, last_at_s?: number | null, damaged?: number, failed_calls?: number}} Health */
 /** @typedef {{at_s: number, turns: number, failed: number, p50_s: number | null, p95_s: number | null, usd_micro: number, tokens: number}} Interval */
 
-/** Return the state whose icon a run gets. A service gets a tick only if it has recent turns, no failures and no damaged transcripts.
+/** Return the state whose icon a run gets. A service gets a tick only if it has recent turns, and no order, failure or damaged transcript.
  * @param {string} state
  * @param {Health} [health] */
 export function fares(state, health) {
   if (state !== 'serving') return state
+  const shown = shownState(state, health?.run)
+  if (shown !== state) return shown.includes('stopped') ? 'killed' : 'paused'
   if (health?.failed && health.failed >= health.turns * FAILING_SHARE) return 'failed'
   return health?.turns && !health.failed && !health.damaged && !health.failed_calls ? 'serving' : 'unknown'
 }
@@ -29,7 +32,7 @@ export const failures = health => joined([
 /** @param {string} state
  * @param {Health} [health] */
 export const badge = (state, health) => html`<span class="state ${tone(fares(state, health))}">${icon(fares(state, health))}${
-  joined([state, state === 'serving' && failures(health)])}</span>`
+  joined([shownState(state, health?.run), state === 'serving' && failures(health)])}</span>`
 
 /** Poll the health of the project's services. The result's `of(run)` returns the health of one service. */
 export function watchHealth(app) {
@@ -38,7 +41,7 @@ export function watchHealth(app) {
     byRun = new Map((await get('/services?health=true', {signal})).map(service => [service.run, service.health]))
     app.later()
   }, EVERY_MS)
-  return {...kept, of: run => byRun.get(run)}
+  return {...kept, of: run => ({...byRun.get(run), run})}
 }
 
 function period() {
@@ -67,7 +70,7 @@ export function watchActivity(app, path, isService) {
   return {
     stop: kept.stop,
     moved: () => found?.period === period() || kept.now(),
-    health: () => found?.health,
+    health: () => ({...found?.health, run: decodeURIComponent(path.split('/').at(-1))}),
     view: () => activityView(app, found?.period === period() ? found : null, found ? '' : refusal),
   }
 }
@@ -77,20 +80,25 @@ export function watchActivity(app, path, isService) {
  * @param {Interval[]} intervals
  * @param {{name: string, tone: string, of: (interval: Interval) => number | null}[]} layers
  * @param {(value: number) => string} worded Formats a value for display. */
-function chart(title, intervals, layers, worded) {
+function chart(title, intervals, layers, worded, height = 84) {
   const most = Math.max(0, ...intervals.flatMap(interval => layers.map(layer => layer.of(interval) ?? 0)))
   const width = 100 / intervals.length
   const told = interval => joined([moment(interval.at_s), ...layers.map(layer => `${layer.name} ${worded(layer.of(interval) ?? 0)}`)])
   const column = (interval, place) => svg`<g><title>${told(interval)}</title>${layers.filter(layer => layer.of(interval)).map(layer => {
-    const height = Math.max(2, (layer.of(interval) / most) * 100)
+    const share = Math.max(2, (layer.of(interval) / most) * 100)
     return svg`<rect class="part ${layer.tone}" rx="1.5" x="${(place + 0.12) * width}%" width="${width * 0.76}%"
-      y="${100 - height}%" height="${height}%"/>`
+      y="${100 - share}%" height="${share}%"/>`
   })}</g>`
   const key = layer => html`<span class="key ${layer.tone}">${layer.name}</span>`
-  return html`<div class="chart" aria-hidden="true"><p><b>${title}</b><span class="dim">${layers.length > 1 ? layers.map(key) : nothing}</span></p>
-    <p class="dim">${worded(most)}</p><svg width="100%" height="84">${intervals.map(column)}</svg>
+  return html`<div class="chart" aria-hidden="true">
+    ${title ? html`<p><b>${title}</b><span class="dim">${layers.length > 1 ? layers.map(key) : nothing}</span></p>` : nothing}
+    <p class="dim">${worded(most)}</p><svg width="100%" height=${height}>${intervals.map(column)}</svg>
     <p class="dim"><span>${moment(intervals[0].at_s)}</span><span>now</span></p></div>`
 }
+
+/** @type {(title: string, intervals: Interval[], height?: number) => unknown} */
+export const turnsChart = (title, intervals, height) => chart(title, intervals,
+  [{name: 'all', tone: 'busy', of: interval => interval.turns}, {name: 'failed', tone: 'bad', of: interval => interval.failed}], number, height)
 
 /** Render the charts' data as a table, for screen readers and for exact figures.
  * @param {Interval[]} intervals */
@@ -112,7 +120,7 @@ function figures({total, intervals, errors, is_estimate, read, records, damaged}
       ${figure('Median latency', duration(total.p50_s) || '–')}${figure('95 % within', duration(total.p95_s) || '–')}
       ${figure('Cost of models', about + money(total.usd_micro), count(total.tokens, 'token'))}</dl>
     <div class="charts">
-      ${chart('Turns', intervals, [{name: 'all', tone: 'busy', of: interval => interval.turns}, {name: 'failed', tone: 'bad', of: interval => interval.failed}], number)}
+      ${turnsChart('Turns', intervals)}
       ${chart('Latency', intervals, [{name: '95 %', tone: 'idle', of: interval => interval.p95_s}, {name: 'median', tone: 'busy', of: interval => interval.p50_s}], duration)}
       ${isPriced ? chart('Cost', intervals, [{name: 'cost', tone: 'busy', of: interval => interval.usd_micro}], money)
       : chart('Tokens', intervals, [{name: 'tokens', tone: 'busy', of: interval => interval.tokens}], number)}</div>

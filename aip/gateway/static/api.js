@@ -23,13 +23,18 @@ function connected(state) {
   connection.changed()
 }
 
-/** Exchange the one-time code in the URL for an API key. The code is in the fragment, which browsers never send, so no log has it. */
+/** Return the one-time code of a sign-in link. It is in the fragment, which browsers never send, so no log has it. */
+export const codeInLink = () => new URLSearchParams(location.hash.slice(1)).get('code')
+
+/** Exchange the code in the URL, if there is one, for an API key. Return why that has failed, or ''. */
 export async function signIn() {
-  const code = new URLSearchParams(location.hash.slice(1)).get('code')
-  if (!code) return
+  const code = codeInLink()
+  if (!code) return ''
   history.replaceState(null, '', location.pathname + location.search)
   const answer = await fetch(`${ROOT}/v1/console/keys`, {method: 'POST', body: JSON.stringify({code})}).catch(() => null)
   if (answer?.ok) localStorage.setItem(KEY, (await answer.json()).key)
+  return answer?.ok ? '' : !answer || answer.status >= 429 ? 'The platform could not check this link. Get a new one.'
+    : 'This link was used already, or has expired. Get a new one.'
 }
 
 /**

@@ -1,11 +1,13 @@
-// The application shell around the pages: routing, rendering, dialogs, and the Stop button that issues kill orders.
+// The application shell around the pages: routing, rendering, dialogs and notices.
 import {html, nothing, render} from './lit-html-3.3.3.js'
-import {KEY, connection, get, post, resultOf, signIn} from './api.js'
+import {KEY, codeInLink, connection, get, post, resultOf, signIn} from './api.js'
 import {chatPage} from './chat.js'
 import {correcting, field, fieldsOf, typedIn, valueOf} from './form.js'
 import {inboxPage} from './inbox.js'
 import {anonymous, comeBack, logIn, loginsPage, signOn, signOut} from './logins.js'
 import {memoryPage} from './memory.js'
+import {ordersView, shownState, stop, watchOrders} from './orders.js'
+import {overviewPage} from './overview.js'
 import {CONSOLE, amountOf, command, loginOf, person, text} from './parts.js'
 import {runPage} from './run.js'
 import {runsPage} from './runs.js'
@@ -15,9 +17,11 @@ import {staff} from './staff.js'
 import {workPage} from './work.js'
 
 const DRAW_MS = 250 // Live updates are rendered at most four times a second. User actions are rendered at once.
+const WARNINGS = 5 // A notice folds its further warnings away.
 const ROLES = ['approver', 'user', 'viewer', 'operator', 'admin']
 // The pages in the top bar, by the URL parameter that selects them. The user's API key needs a listed `scope` and one of the `roles`.
 const PAGES = {
+  overview: {label: 'Overview', open: overviewPage, scope: 'status', roles: ['viewer', 'operator', 'admin']},
   runs: {label: 'Runs', open: runsPage, scope: 'runs', roles: ['viewer', 'operator', 'admin']},
   services: {label: 'Services', open: servicesPage, scope: 'runs', roles: ['viewer', 'operator', 'admin']},
   chat: {label: 'Chat', open: chatPage, scope: 'agents', roles: ['user', 'operator', 'admin']},
@@ -63,6 +67,8 @@ const app = {
     history[replace ? 'replaceState' : 'pushState'](null, '', to)
     route()
   },
+  me: () => me,
+  mayStop: () => me.project === 'default' && app.may('admin') && hasScope('kill'),
   may: role => ROLES.indexOf(me?.role) >= ROLES.indexOf(role),
   has: name => PAGES[name].roles.includes(me.role) && [PAGES[name].scope].flat().some(hasScope) && !(staff.isSignedIn && name === 'logins'),
   /** Run `work`, and show its error as a notice if it throws. Return whether it succeeded. */
@@ -78,9 +84,15 @@ const app = {
       draw()
     }
   },
+  /** Show `{words, warnings}` above the page. Make both from the platform's response, never from the request. */
+  notify(told) {
+    notice = told
+    draw()
+  },
   logIn: id => app.perform(() => logIn(id)),
   /** Open a dialog with a form. On submit, `wanted.act` receives the fields' values. A field's `when(values)` decides if it is shown. */
   ask(wanted) {
+    notice = null
     dialog = {values: Object.fromEntries(wanted.fields.map(fieldSpec => [fieldSpec.name, fieldSpec.options?.[0] ?? ''])), ...wanted}
     draw()
   },
@@ -126,7 +138,8 @@ const app = {
       fields: [{name: 'most', label: scale > 1 ? 'New limit in dollars' : 'New limit', type: 'number', step: scale > 1 ? 'any' : '1',
         min: (limit ?? spent) / scale, value: ((limit ?? spent) * 2) / scale}],
       act: async ({most}) => {
-        await post(`/runs/${run}/resume`, {budget: {[budget]: Math.round(most * scale)}})
+        const now = await post(`/runs/${run}/resume`, {budget: {[budget]: Math.round(most * scale)}})
+        app.notify({words: `The limit is raised, and ${now.plan} is ${shownState(now.state, run)}.`, warnings: now.state === 'paused' ? [now.reason] : []})
         then()
       },
     })
@@ -134,29 +147,6 @@ const app = {
     return html`<section class="ask" aria-label="Budget ${how}"><div><b>${people ? 'A person\'s' : 'The'} budget is ${how}</b><span class="dim">${about}</span></div>
       ${app.may('operator') ? html`<button class="main" @click=${raise}>Raise…</button>` : nothing}</section>`
   },
-}
-
-// The Stop dialog
-
-function stop() {
-  const options = [...(shown.run ? ['This run'] : []), 'An agent', 'Everything']
-  app.ask({
-    title: 'Stop', button: 'Stop now', bad: true,
-    told: 'Its work stops, and no new work starts, until the kill order is revoked.',
-    fields: [
-      {name: 'what', label: 'What', options, plain: true},
-      {name: 'agent', label: 'Its name, such as greeter/ada', when: ({what}) => what === 'An agent', required: true},
-      {name: 'typed', label: 'To stop everything, type the word platform', when: ({what}) => what === 'Everything', required: true},
-      {name: 'reason', label: 'Reason'},
-    ],
-    async act({what, agent, typed, reason}) {
-      if (what === 'Everything' && typed !== 'platform') throw Error('Nothing was stopped: type the word platform')
-      if (agent === 'platform') throw Error('Nothing was stopped: choose Everything')
-      const target = {'This run': `run/${shown.run}`, 'An agent': agent, Everything: typed}[what]
-      await post('/kill', {target, reason})
-      notice = {words: `Stopped: ${target}. The order stands until it is lifted.`, command: 'aip kill status'}
-    },
-  })
 }
 
 // The view
@@ -168,6 +158,7 @@ function dialogView() {
   const {title, told, body = nothing, fields, button, bad, act, values} = dialog
   const close = () => {
     document.querySelector('dialog')?.close() // `close()` returns the focus to the element that had it before.
+    if (dialog && notice?.bad) notice = null // An error belongs to its dialog.
     dialog = null
     draw()
   }
@@ -188,18 +179,20 @@ function dialogView() {
 
 function noticeView() {
   if (!notice) return nothing
-  const {bad, words, hint, command: next} = notice
+  const {bad, words, hint, warnings = []} = notice
+  const list = lines => html`<ul>${lines.map(line => html`<li>${text(line)}</li>`)}</ul>`
   const close = () => {
     notice = null
     draw()
   }
-  return html`<div class="notice ${bad ? 'bad' : ''}" role="alert">
+  return html`<div class="notice ${bad ? 'bad' : warnings.length ? 'warns' : ''}" role="alert">
     <p>${text(words)} ${hint ? html`<span class="dim">${text(hint)}</span>` : nothing}</p>
-    ${next ? command(next) : nothing}<button class="quiet" type="button" @click=${close}>Close</button></div>`
+    <button class="quiet" type="button" @click=${close}>Close</button>${warnings.length ? list(warnings.slice(0, WARNINGS)) : nothing}
+    ${warnings.length > WARNINGS ? html`<details><summary>${warnings.length - WARNINGS} more</summary>${list(warnings.slice(WARNINGS))}</details>` : nothing}</div>`
 }
 
 function signedOut() {
-  if (isOfApplication) return html`<main id="main" class="out"><h1>Signed out</h1><p>To sign in, open the console from your application.</p></main>`
+  if (isOfApplication) return html`<main id="main" class="out"><h1>Signed out</h1>${noticeView()}<p>To sign in, open the console from your application.</p></main>`
   const failed = error => {
     issuers = null
     isOfApplication = error.status === 404
@@ -219,10 +212,9 @@ const away = () => html`<main id="main" class="out"><h1>The platform does not an
 function view() {
   if (connection.state === 'out') return signedOut()
   if (!me) return connection.state === 'away' ? away() : nothing
-  const mayStop = me.project === 'default' && app.may('admin') && hasScope('kill')
   const isListed = {logins: hasLogins, memory: false, inbox: me.role !== 'user'} // End users decide in their chats, which link to the memory.
   const names = Object.keys(PAGES).filter(name => app.has(name) && ((isListed[name] ?? true) || shown.name === name))
-  const link = name => html`<a href=${name === 'runs' ? CONSOLE : `${CONSOLE}?${name}`}
+  const link = name => html`<a href=${name === 'overview' ? CONSOLE : `${CONSOLE}?${name}`}
     aria-current=${name === shown.name ? 'page' : 'false'}>${PAGES[name].label}</a>`
   return html`<a class="skip" href="#main">Skip to content</a>
     <nav class="main" aria-label="Console"><a class="logo" href=${CONSOLE}>aip</a>
@@ -230,8 +222,8 @@ function view() {
       <span class="live ${connection.state}" role="status">${TOLD[connection.state]}</span>
       <span class="dim wide">${person(me.person)}${app.may('viewer') && !staff.isSignedIn ? ` · ${text(me.project)}` : ''}</span>
       <button class="quiet" @click=${() => app.perform(signOut)}>Sign out</button>
-      ${mayStop ? html`<button class="stop" @click=${stop}>Stop…</button>` : nothing}</nav>
-    ${dialog ? nothing : noticeView()}${page?.view() ?? nothing}${dialogView()}`
+      ${app.mayStop() ? html`<button class="stop" @click=${() => stop(app, shown.run)}>Stop…</button>` : nothing}</nav>
+    ${dialog ? nothing : noticeView()}${ordersView(app, shown.name === 'overview')}${page?.view() ?? nothing}${dialogView()}`
 }
 
 // Routing
@@ -245,6 +237,7 @@ function route() {
   const name = run ? '' : names.find(isWanted) ?? names[0] ?? 'runs'
   const isNew = run ? run !== shown.run : name !== shown.name
   if (isNew) {
+    if (page && notice?.bad) notice = null // An error belongs to its page.
     page?.close()
     shown = run ? {run} : {name}
     page = run ? runPage(app, run) : PAGES[name].open(app)
@@ -256,6 +249,7 @@ function route() {
 }
 
 addEventListener('popstate', () => me && route())
+addEventListener('hashchange', () => codeInLink() && location.reload()) // A link to the page that is open does not load it again.
 addEventListener('storage', ({key}) => (key ?? KEY) === KEY && location.reload()) // The user has signed in or out in another tab.
 addEventListener('click', event => {
   const link = event.composedPath().find(element => element.localName === 'a')
@@ -273,7 +267,7 @@ addEventListener('keydown', event => {
 connection.changed = () => app.later()
 staff.changed = () => app.later(0)
 setInterval(() => document.hidden || app.later(), 1_000) // Keep the elapsed times of running work up to date.
-await signIn()
+const refusal = await signIn()
 await app.perform(comeBack)
 for (let wait = 500; !me && connection.state !== 'out'; wait = Math.min(wait * 2, 8_000)) {
   me = await get('/about').catch(() => null)
@@ -287,5 +281,7 @@ const project = new URLSearchParams(location.search).get('project')
 if (me && project && project !== me.project) {
   notice ??= {words: `This link is for another project than ${me.project}.`, hint: 'If you have a role there, sign out and sign in again.'}
 }
+if (refusal) notice ??= {bad: !me, words: refusal, hint: me && `You are still signed in as ${person(me.person)}.`}
+if (me && app.has('services')) await watchOrders(app) // No page may show a stopped service as serving, even for a moment.
 me ? route() : draw()
 if (me && app.has('logins')) hasLogins = (await get('/logins').catch(() => [])).length > 0

@@ -4,6 +4,7 @@ import {ROOT} from './api.js'
 import {displayName, staff} from './staff.js'
 
 export const CONSOLE = `${ROOT}/console`
+const CHARS = 4_000 // The most characters of a text that are shown until the user asks for all.
 
 // These control characters are replaced, so that an agent's text cannot move, hide or reverse the text around it. The CLI does the same.
 const UNSAFE = /[\0-\x08\x0b-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2028\u2029\u2066-\u2069]/g
@@ -88,6 +89,11 @@ export const cost = usage => [usage?.tokens && count(usage.tokens, 'token'), usa
 
 export const figure = (name, shown, more = '', isBad = false) =>
   html`<div class=${isBad ? 'bad' : ''}><dt>${name}</dt><dd>${shown} <small>${more}</small></dd></div>`
+
+/** Render a text in a box. A long one is cut, with a mark that unfolds the whole, which costs the browser no layout until then. */
+export const longText = (whole, most = CHARS) => (whole.length <= most ? html`<pre tabindex="0">${text(whole)}</pre>`
+  : html`<div class="long"><pre tabindex="0">${text(whole.slice(0, most))}…</pre>
+    <details><summary>All ${number(whole.length)} characters</summary><pre tabindex="0">${text(whole)}</pre></details></div>`)
 
 /** Render a CLI command, usually the equivalent of the current view, with a button to copy it. An application's staff have no terminal. */
 export const command = (words, label = 'Same in a terminal') => staff.isSignedIn ? nothing : html`<p class="same">${label} <code>${text(words)}</code>

@@ -3,6 +3,7 @@ import {html, nothing} from './lit-html-3.3.3.js'
 import {failures, fares, watchHealth} from './activity.js'
 import {exactly, get, keep, request} from './api.js'
 import {failure} from './failures.js'
+import {shownState} from './orders.js'
 import {isStranded} from './stranded.js'
 import {address, bar, command, count, duration, figure, icon, joined, moment, money, now, number, person, question, text, tone} from './parts.js'
 import {quotaFigures} from './spending.js'
@@ -81,7 +82,7 @@ export function runsPage(app) {
     const parts = {good: run.tasks_done, bad: run.tasks_failed}
     return html`<tr>
       <td><a id="run-${run.run}" href=${address({run: run.run}, '')}>${icon(fares(run.state, health.of(run.run)))}<b>${text(run.plan) || 'a run'}</b>
-          <span class="dim">${run.state}</span></a>
+          <span class="dim">${shownState(run.state, run.run)}</span></a>
         ${error ? html`<div class="error line">${text(error)}</div>` : nothing}</td>
       <td class="progress">${run.tasks ? html`${bar(parts, run.tasks)}
         <span class="dim">${number(run.tasks_done)} of ${number(run.tasks)}</span>` : nothing}</td>
@@ -95,7 +96,7 @@ export function runsPage(app) {
     const last = state.runs.at(-1)?.run
     if (!state.runs.length) {
       const none = html`No runs yet. Start one: <code>aip submit plan.yaml</code>`
-      return html`<p class="empty">${location.search ? 'No run matches.' : none}</p>`
+      return html`<p class="empty">${[...asked.values()].some(Boolean) ? 'No run matches.' : none}</p>`
     }
     return html`<table><thead><tr><th>Run</th><th>Progress</th><th class="num">Started</th><th class="num wide">Took</th>
         <th class="num">Cost</th><th class="wide">By</th></tr></thead><tbody>${state.runs.map(row)}</tbody></table>

@@ -2,6 +2,7 @@
 import {html, nothing} from './lit-html-3.3.3.js'
 import {badge, watchHealth} from './activity.js'
 import {get, keep} from './api.js'
+import {agentState} from './orders.js'
 import {address, command, duration, joined, moment, money, number, person, text} from './parts.js'
 
 const EVERY_MS = 3_000
@@ -23,8 +24,8 @@ export function servicesPage(app) {
 
   const health = watchHealth(app)
 
-  const agent = ({name, doc, capabilities}, backlog) => html`<li>
-    <div><b>${text(name)}</b> <span class="dim">${backlogText(backlog)}</span><p class="dim">${text(doc.split('\n\n')[0])}</p></div>
+  const agent = ({name, doc, capabilities}, backlog, order) => html`<li>
+    <div><b>${text(name)}</b> ${order ? html`<span class="problem">${order} by a kill order</span>` : nothing} <span class="dim">${backlogText(backlog)}</span><p class="dim">${text(doc.split('\n\n')[0])}</p></div>
     <p class="names">${capabilities.map(capability => html`<code>${text(capability)}</code>`)}</p>
     <span>${state.chats.has(name) ? html`<a class="button" id="chat-${name}" href=${address({chat: name}, '')}
       aria-label="Chat with ${text(name)}">Chat</a>` : nothing}</span></li>`
@@ -38,7 +39,7 @@ export function servicesPage(app) {
         <span class="dim">${joined([backlogText(service.backlog), models, spent, last_s && `last turn ${moment(last_s)}`, `since ${moment(service.accepted_at_s)}`, `by ${person(service.submitted_by)}`])}</span>
         <a id="run-${service.run}" href=${address({run: service.run}, '')}>Activity and transcripts</a></header>
       ${service.state !== 'serving' && service.reason ? html`<p class="reason">${text(service.reason)}</p>` : nothing}
-      <ul aria-label="Agents">${service.agents.map(served => agent(served, service.backlog?.agents[served.name]))}</ul></section>`
+      <ul aria-label="Agents">${service.agents.map(served => agent(served, service.backlog?.agents[served.name], agentState(service.run, served.name)))}</ul></section>`
   }
 
   const empty = words => html`<section class="card"><p class="empty">${words}</p></section>`

@@ -11,6 +11,7 @@ const DAY = new Intl.DateTimeFormat('en-GB', {weekday: 'short', day: 'numeric', 
 const SHORT = new Intl.NumberFormat('en', {notation: 'compact', maximumSignificantDigits: 3})
 
 const dayOf = row => DAY.format(new Date(row.day))
+const costOf = row => `${row.estimated_usd_micro ? '≈ ' : ''}${money(row.usd_micro)}`
 const tokens = row => row.input_tokens + row.output_tokens
 
 /**
@@ -64,7 +65,7 @@ export function spendingPage(app) {
     const line = row => html`<tr><td>${name(row)}</td><td class="share wide">${bar({busy: amount(row)}, amount(state.found.total) || 1)}</td>
       <td class="num dim">${number(row.calls)}</td>
       <td class="num dim" title="${number(row.input_tokens)} in, ${number(row.output_tokens)} out">${SHORT.format(tokens(row))}</td>
-      <td class="num">${money(row.usd_micro)}</td></tr>`
+      <td class="num">${costOf(row)}</td></tr>`
     return html`<section class="card sums"><table aria-label="By ${title.toLowerCase()}">
       <thead><tr><th>${title}</th><th class="wide">Share</th><th class="num">Calls</th><th class="num">Tokens</th><th class="num">Cost</th></tr></thead>
       <tbody>${rows.slice(0, state.rows[title]).map(line)}</tbody></table>
@@ -113,10 +114,12 @@ export function spendingPage(app) {
           <select aria-label="Period" @change=${event => app.go(address({days: event.target.value}), {replace: true})}>
             ${PERIODS.map(dayCount => html`<option value=${dayCount} .selected=${dayCount === period()}>Last ${dayCount} days</option>`)}</select>
           ${filter('person', person)}${filter('model', text)}</div>
-          ${total ? html`<dl>${figure('Cost', money(total.usd_micro))}${figure('Today', money(days.at(-1).usd_micro))}
+          ${total ? html`<dl>${figure('Cost', costOf(total), total.estimated_usd_micro ? `${money(total.estimated_usd_micro)} of it estimated` : '')}
+            ${figure('Today', costOf(days.at(-1)))}
             ${figure('Calls', number(total.calls))}${figure('Tokens', SHORT.format(tokens(total)))}</dl>` : nothing}</header>
         ${budgets(state.found?.budgets)}${sums(state)}
-        <p class="dim note">Days are in UTC. A call that was stopped counts with all that it had reserved.</p></main>`
+        <p class="dim note">Days are in UTC. A cost with ≈ includes an estimate for calls without reported usage.
+          A call that was stopped counts with all that it had reserved, so the vendor may bill less.</p></main>`
     },
     moved: reading.now,
     close: reading.stop,

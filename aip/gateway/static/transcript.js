@@ -2,7 +2,7 @@
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {download, get, keep} from './api.js'
 import {filterFields, filters, pager, setting} from './filters.js'
-import {address, command, cost, count, duration, icon, joined, moment, money, now, number, person, text, tone} from './parts.js'
+import {address, command, cost, count, duration, icon, joined, longText, moment, money, now, number, person, text, tone} from './parts.js'
 import {staff} from './staff.js'
 
 const LISTED = 50
@@ -10,7 +10,7 @@ const EVERY_MS = 3_000
 const FILTERED_EVERY_MS = 15_000 // Most filters may read thousands of files, so such lists are polled less often.
 const SEARCH_CHARS_MAX = 200
 const STEPS = 200 // The number of steps shown from the start of a transcript. Up to as many later steps are added if they failed.
-const CHARS = 4_000 // The most characters shown of one text. The Save button downloads the full transcript.
+const FROM_RECORD = 'An earlier request did this. The result is from its record, and nothing was done again.'
 const DEPTH_MAX = 8 // Deeper steps are not indented further.
 const ICONS = {open: 'running', interrupted: 'cancelled'}
 const STATES = {
@@ -139,10 +139,17 @@ export function taskTranscripts(app, found) {
     ${open ? steps(app, open) : nothing}`
 }
 
+const unfolded = {id: '', steps: STEPS} // The transcript of which the user has asked for more steps.
+
 /** Render the steps of the transcript `open`, which is a response of `/transcripts/ID/tree`. */
 export function steps(app, open) {
   const all = withoutWrappers(open.steps)
-  const shown = [...all.slice(0, STEPS), ...all.slice(STEPS).filter(step => step.state === 'failed').slice(-STEPS)]
+  const first = unfolded.id === open.id ? unfolded.steps : STEPS
+  const more = () => {
+    Object.assign(unfolded, {id: open.id, steps: first + STEPS})
+    app.draw()
+  }
+  const shown = [...all.slice(0, first), ...all.slice(first).filter(step => step.state === 'failed').slice(-STEPS)]
   const save = () => app.perform(() => download(`/transcripts/${open.id}?whole=true`, `${open.id}.json`))
   const until_s = all.reduce((latest, step) => Math.max(latest, step.ended_at_s ?? step.started_at_s), open.state === 'running' ? now() : open.updated_at_s)
   const axis = {from_s: all.reduce((first, step) => Math.min(first, step.first_at_s), open.started_at_s), until_s}
@@ -153,6 +160,7 @@ export function steps(app, open) {
       <span class="scale"><span>0</span><span>${duration(until_s - axis.from_s)}</span></span>
       <span class="num">Took</span><span class="num">${open.total_usage.usd_micro ? 'Cost' : 'Tokens'}</span></div>` : nothing}
     <ol class="steps" aria-label="Steps">${shown.map(step => stepView(step, axis, open.total_usage.usd_micro > 0))}</ol>
+    ${all.length > shown.length ? html`<button class="quiet" @click=${more}>${count(all.length - shown.length, 'more step')}</button>` : nothing}
     ${open.is_partial ? html`<p>Some calls were not followed, because the tree is too large or a transcript is damaged. Their costs are missing.</p>` : nothing}
     ${(open.ungoverned ?? []).map(access => html`<p>Ungoverned${access.is_refused ? ', refused' : ''}: ${text(access.what)}, because ${text(access.why)}</p>`)}
     ${open.attempts.filter(attempt => attempt.parted).map(attempt => html`<p>Attempt ${attempt.number}: ${text(attempt.parted)}</p>`)}</div>`
@@ -195,7 +203,7 @@ function stepView(step, axis, isPriced) {
   const ended_s = step.ended_at_s ?? (step.state === 'open' ? axis.until_s : step.started_at_s)
   const {usd_micro, tokens} = step.total_usage
   const changed = step.dropped ? 'dropped by a retry' : step.corrected && 'corrected by a person'
-  const facts = joined([changed, step.tries > 1 && `${step.tries} tries`])
+  const facts = joined([changed, step.from_record && 'a repeat, not done again', step.tries > 1 && `${step.tries} tries`])
   const rails = Array.from({length: Math.min(step.depth, DEPTH_MAX)}, () => html`<span class="rail"></span>`)
   return html`<li aria-level=${step.depth + 1}><details ?open=${!step.hasInner && ['failed', 'waiting'].includes(step.state)}>
     <summary class="row"><span class="what">${rails}${picture(step.state)}<span><b>${text(name)}</b><span class="sr">, ${step.state}</span>${
@@ -203,6 +211,7 @@ function stepView(step, axis, isPriced) {
       <span class="num">${duration(ended_s - step.first_at_s)}</span>
       <span class="num dim">${isPriced ? (usd_micro ? money(usd_micro) : nothing) : tokens ? number(tokens) : nothing}</span></summary>
     ${tokens || step.attempt > 1 ? html`<p class="dim">${joined([...cost(step.total_usage), step.attempt > 1 && `attempt ${step.attempt}`])}</p>` : nothing}
+    ${step.from_record ? html`<p class="approval">${FROM_RECORD}</p>` : nothing}
     ${step.kind === 'model' && step.capability !== 'embed' ? chat(step) : [said('With', step.request), step.approvals.map(approval), outcome(step, 'Result')]}
   </details></li>`
 }
@@ -234,7 +243,7 @@ const outcome = ({state, error, result}, title) =>
 function failure({message, details}) {
   const {location, traceback} = details ?? {}
   const place = html`<code class="file">${text(location || 'Traceback')}</code>`
-  return html`<div class="said bad"><span>Error</span><pre tabindex="0">${text(message.slice(0, CHARS))}</pre>
+  return html`<div class="said bad"><span>Error</span>${longText(message)}
     ${traceback ? html`<details><summary>${place}</summary><pre tabindex="0">${text(traceback)}</pre></details>`
     : location ? html`<span>At</span>${place}` : nothing}</div>`
 }
@@ -242,6 +251,5 @@ function failure({message, details}) {
 function said(title, value) {
   if (value === null || value === undefined || value === '') return nothing
   const whole = typeof value === 'string' ? value : JSON.stringify(value)
-  return html`<div class="said"><span class="dim">${text(title)}</span>
-    <pre tabindex="0">${text(whole.slice(0, CHARS))}${whole.length > CHARS ? '…' : ''}</pre></div>`
+  return html`<div class="said"><span class="dim">${text(title)}</span>${longText(whole)}</div>`
 }

@@ -3,10 +3,9 @@ import {html, nothing} from './lit-html-3.3.3.js'
 import {files, withNames, withoutFiles} from './files.js'
 import {correcting, field, fieldsOf, typedIn, valueOf} from './form.js'
 import {markdown} from './markdown.js'
-import {cost, exact, icon, joined, loginOf, moment, question, text} from './parts.js'
+import {cost, exact, icon, joined, loginOf, longText, moment, question, text} from './parts.js'
 import {steps} from './transcript.js'
 
-const CHARS = 4_000 // The most characters shown of a tool's arguments or result. The transcript has the full text.
 const LINE_CHARS = 200
 const ENDED = ['done', 'failed', 'refused', 'cancelled', 'expired']
 const TOLD = {
@@ -70,9 +69,9 @@ function tool({name, arguments: given = {}, result}, turn) {
     : !isOpen(turn) ? 'cancelled' : isAtWork(turn) ? 'running' : 'waiting'
   return html`<details class="tool"><summary>${icon(state)}<b>${text(name)}</b><span class="sr">, ${state}</span>
       <code class="dim">${cut(JSON.stringify(given), LINE_CHARS)}</code></summary>
-    <div class="said"><span class="dim">With</span><pre tabindex="0">${cut(exact(given), CHARS)}</pre></div>
+    <div class="said"><span class="dim">With</span>${longText(exact(given))}</div>
     ${result === undefined ? nothing : html`<div class="said"><span class="dim">Result</span>
-      <pre tabindex="0">${cut(result, CHARS)}</pre></div>`}</details>`
+      ${longText(result)}</div>`}</details>`
 }
 
 /** Render the sources that the turn's searches found, each with its passage. */

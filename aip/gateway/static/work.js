@@ -10,6 +10,7 @@ const EVERY_MS = 15_000 // A filter may test all of the project's messages.
 const STATES = {
   '': 'All states', accepted: 'Accepted', working: 'Working', asking: 'Asking', held: 'Held', scheduled: 'Scheduled', done: 'Done',
   failed: 'Failed', refused: 'Refused', cancelled: 'Cancelled', expired: 'Expired',
+  ready: 'All that are ready', running: 'All that run', waiting: 'All that wait', // These are the figures of the overview.
 }
 const ICONS = {done: 'succeeded', working: 'running', asking: 'waiting', scheduled: 'waiting', refused: 'failed', expired: 'failed'}
 

@@ -179,6 +179,8 @@ def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: Grants
         shown["where"] = begun.values.where
     if step.is_corrected:
         shown["corrected"] = True
+    if ended and ended.is_from_record:
+        shown["from_record"] = True
     return shown
 
 

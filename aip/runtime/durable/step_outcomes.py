@@ -41,7 +41,19 @@ def ending_of(
         # A kill order, a cancellation or a deadline has cut the tool off, so its step stays open (W24).
         record = msgspec.structs.replace(record, details={**record.details, MAY_HAVE_ACTED: True})
     secrets = RESOLVED.names_in(result) if result and asked.kind != "model" else ()
-    return StepEnded(slot.begun.number, now_s, result, record, labels, replays, is_stream, packed, 0, secrets)
+    return StepEnded(
+        slot.begun.number,
+        now_s,
+        result,
+        record,
+        labels,
+        replays,
+        is_stream,
+        packed,
+        0,
+        secrets,
+        asked.is_from_record,
+    )
 
 
 def _replays(

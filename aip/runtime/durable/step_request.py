@@ -70,6 +70,7 @@ class StepRequest:
     # The original exception, if a framework's tool raised. The step itself fails with an `AIPError`.
     raised: Exception | None = None
     is_acting: bool = False  # Whether a framework's tool has begun, and has raised no error of its own.
+    is_from_record: bool = False  # As in `StepEnded`.
     number: int = 0  # The number of the step, set by the recorder.
     # If the replay has diverged from its records, this text describes how. The step may then still call an agent, but that
     # agent must not perform effects.

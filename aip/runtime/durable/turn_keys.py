@@ -103,6 +103,7 @@ class TurnKeys:
         "effects_begun",
         "first_address",
         "followed",
+        "from_record",
         "functions",
         "graph_tasks",
         "has_begun_tools",
@@ -153,6 +154,8 @@ class TurnKeys:
         self.has_own_act = False
         self.has_updated = False
         self.reports: dict[str, list[str]] = {}  # The callees' reports that are not taken yet, by call.
+        # The name and key of the calls and effects that have got the result of other work.
+        self.from_record: set[tuple[str, str]] = set()
         self.report_log: Any = None  # The `Acts` that keep the reports if the capability is AIP's own.
         # The rivals of each key whose text is only a digest (`key_spellings.py`).
         self.hidden_rivals: dict[str, Sequence[str]] = {}

@@ -145,6 +145,10 @@ async def note_call(turn: CellTurn, name: str, key: str, callee: str) -> None:
         if (act := msgspec.json.decode(line, type=Followed | None)) is None:
             await note_effect(turn, name, key, callee)
         else:
+            if act == Followed(
+                act.name
+            ):  # Only `report` makes such an act, for a call that it `is_replayed`.
+                turn.whole.keys.from_record.add((name, key))
             await _follow(turn, act._replace(older_mark=""))
 
 

@@ -677,6 +677,7 @@ class DurableTurn:
                 self.keys.steps_run += 1
                 try:
                     result = await make(target, key, function)
+                    asked.is_from_record = (asked.capability, key) in self.turn.whole.keys.from_record
                     if asked.kind == "step" and asked.has_code:
                         return encode_result(asked.name, result)
                     return codec.encode_exact(result, self.turn.cell.limits)

@@ -44,7 +44,7 @@ from ..state.repeat_table import (
     kind_of,
     stop,
 )
-from ..state.shared_keys import IN_PROJECT
+from ..state.shared_keys import IN_PROJECT, business_parts
 from ..terms import Terms
 from ..transcripts.transcript import id_of_work, party
 from ..unknown_outcome import UNKNOWN
@@ -157,6 +157,7 @@ async def keyed_effect(
             given = key or turn.idempotency_key
             has_record = partial(_has_record, turn, name, given)
             await check_unclaimed(turn, name, given, None if arguments is bytes else arguments, has_record)
+    asked_under = key or ""
     if request is None or (key := await _key_instead(turn, name, request)):
         async with _recorded_as(turn, name, key) as own_key:
             facts = {
@@ -170,6 +171,8 @@ async def keyed_effect(
     async with once.claimed(turn, request) as taken:
         if taken.refusal is not None:
             raise taken.refusal
+        if taken.record is not None and business_parts(taken.key)[1] not in request.works:
+            turn.whole.keys.from_record.add((name, asked_under))
         async with _recorded_as(turn, name, taken.key) as own_key:
             yield own_key
 
