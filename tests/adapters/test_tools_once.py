@@ -14,6 +14,7 @@ from vendor_kit import running, vendors
 import aip
 from aip.base.ids import TOOLS_ONCE_PER
 from aip.errors import EffectInDoubt, UsageError, UserError
+from aip.orchestration.stored_runs.transcript_view import view
 from aip.runtime.waits import each
 from aip.testing import ScriptedModel, configured, platform, tool_call
 
@@ -49,6 +50,9 @@ async def test_a_model_that_asks_again_gets_the_first_result(kind: str) -> None:
             *equal, other = json.loads(await running.call("app/a", "durable"))
             assert equal == ["pay A"] * 3
             assert "happens once for A" in other
+        steps = [step for log in running.cells[CELL].steps.table.logs.values() for step in view(log)["steps"]]
+    paying = [step for step in steps if step["capability"] == "pay" and step["state"] == "succeeded"]
+    assert sorted(step.get("from_record", False) for step in paying) == [False, *[True] * 5]
     assert ledger == [("pay", "A")]
 
 

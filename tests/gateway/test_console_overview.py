@@ -299,6 +299,21 @@ def test_a_status_that_cannot_be_read_leaves_no_old_figure(office, busy, enter, 
 
 
 @in_browser
+def test_a_database_that_does_not_commit_is_a_problem(office, enter, expect):
+    problem = {"code": "database", "message": "no commit for 9 s", "hint": "check the server"}
+    database = {"name": "db/aip", "holder": "web-1", "term": 3, "lease": "expired", "problem": problem}
+    page = enter()
+    page.route(
+        "**/v1/status", lambda route: route.fulfill(json=route.fetch().json() | {"database": database})
+    )
+    expect(page.get_by_label("Problems")).to_contain_text(
+        re.compile("no commit for 9 s.*lease of web-1 is expired", re.DOTALL)
+    )
+    expect(page.get_by_label("Platform")).to_contain_text("db/aip · does not commit")
+    page.unroute_all(behavior="ignoreErrors")
+
+
+@in_browser
 def test_a_transcript_is_whole_and_exact_and_names_a_repeat(office, enter, expect):
     page, platform = enter(), office.platform
 
@@ -318,8 +333,6 @@ def test_a_transcript_is_whole_and_exact_and_names_a_repeat(office, enter, expec
     expect(panel.locator(".steps > li")).to_have_count(205)
     platform.call("office.till/a", "refund", {"order": "A17"})
     expect(opened("by_call", order="A17")).to_contain_text("a repeat, not done again")
-    page.get_by_text("a repeat, not").click()
-    page.screenshot(path="/tmp/home-repeat.png")  # SHOT
 
 
 @in_browser
@@ -354,7 +367,6 @@ def test_the_first_page_is_accessible_and_fits_its_window(office, busy, enter, e
     office.admin.post("/kill", json={"target": "office.till", "reason": "it pays too much"})
     expect(page.get_by_label("Kill orders").get_by_role("listitem")).to_have_count(2)
     expect(page.locator(".chart")).to_have_count(2)
-    page.screenshot(path=f"/tmp/home-{scheme}.png", full_page=True)  # SHOT
     page.evaluate(AXE.read_text(encoding="utf-8"))
     assert [
         (found["id"], found["nodes"][0]["html"]) for found in page.evaluate("axe.run()")["violations"]

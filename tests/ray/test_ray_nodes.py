@@ -343,7 +343,6 @@ def test_the_console_shows_two_nodes_of_which_one_dies(cluster: Platform, pair: 
             shows("Problems", f"{dying} is lost")
             shows("Nodes", f"{dying} lost for")
             shows("Nodes", f"{living} answers")
-            page.screenshot(path="/tmp/home-nodes.png", full_page=True)  # SHOT
             page.get_by_role("button", name="Stop…").click()
             page.fill("dialog [name=agent]", "nobody")
             page.get_by_role("button", name="Stop now").click()

@@ -136,7 +136,7 @@ export function overviewPage(app) {
     return html`<dl>${linked('Ready', open?.ready, work({state: 'ready', agent: service}), open?.ready ? `oldest ${duration(open.oldest_s)}` : '')}
       ${linked('Running', open?.running, work({state: 'running', agent: service}))}
       ${linked('Waiting', open?.waiting, work({state: 'waiting', agent: service}))}
-      ${linked('Failed', dead?.reduce((sum, row) => sum + row.count, 0), address({all: 'true', agent: service}, 'inbox'),
+      ${linked('Failed', dead?.reduce((sum, row) => sum + row.count, 0), address({all: 'true', kind: 'failed,stalled', agent: service}, 'inbox'),
         joined([!app.may('admin') && 'of yours', since]), true)}</dl>`
   }
 
@@ -173,8 +173,7 @@ export function overviewPage(app) {
     const facts = {
       Software: joined([`AIP ${aip}`, `Python ${python}`, is_embedded ? 'embedded' : ray && nodes && `Ray ${ray}`]),
       Up: joined([duration(since_s), `${count(agents, 'agent')} in memory`]),
-      Database: database ? joined([database.name, database.problem ? 'does not commit' : 'commits', `lease ${database.lease} by ${database.holder}`])
-        : nodes && !consensus && 'None: the state is on this machine\'s disk',
+      Database: database && joined([database.name, database.problem ? 'does not commit' : 'commits', `lease ${database.lease} by ${database.holder}`]),
       Replicas: consensus && joined([consensus.holds ? 'a majority answers' : 'no majority answers', count(consensus.members.length, 'member')]),
     }
     const row = ([name, node]) => html`<tr><td>${icon(NODES[node.state])}${text(name)}</td>

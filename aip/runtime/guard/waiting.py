@@ -146,8 +146,13 @@ class WaitQuery(msgspec.Struct, frozen=True):
         )
 
     def takes(self, kind: str, agent: str) -> bool:
-        """Return whether the query matches this kind and agent. The query may name the agent with or without its plan."""
-        return kind in self.kinds and (not self.agent or self.agent in (agent, agent.partition(".")[2]))
+        """Return whether the query matches this kind and agent. The query may name the agent with or without its plan.
+
+        For failed and stalled messages it may also name only the service, as `failed_messages` allows.
+        """
+        if kind not in self.kinds or self.agent in ("", agent, agent.partition(".")[2]):
+            return kind in self.kinds
+        return kind in ("failed", "stalled") and agent.startswith(f"{self.agent}.")
 
     def fits(self, row: ApprovalRow) -> bool:
         is_named = not self.id or self.id in (row["id"], row["message"])
