@@ -62,9 +62,8 @@ class StepView(TypedDict):
     state: str  # `open` (unanswered), `waiting`, `cancelled` by the code, `succeeded` or `failed`.
     dropped: bool  # Whether a retry or a redo has discarded this step, to ask it again.
     corrected: NotRequired[bool]  # This is set if a person has given the result in a redo.
-    from_record: NotRequired[
-        bool
-    ]  # This is set if a repeat has got the recorded result of its business key, and has not acted.
+    # This is set if a repeat has got the recorded result of its business key, and has not acted.
+    from_record: NotRequired[bool]
     request: Any  # The arguments.
     # Unless `whole` was requested, a model's request omits unchanged fields, and the first `messages` messages of this `step`.
     continues: dict[str, int] | None

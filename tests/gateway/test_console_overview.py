@@ -372,3 +372,19 @@ def test_the_first_page_is_accessible_and_fits_its_window(office, busy, enter, e
         (found["id"], found["nodes"][0]["html"]) for found in page.evaluate("axe.run()")["violations"]
     ] == []
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+@in_browser
+def test_after_everything_is_stopped_nothing_serves(office, enter, expect):
+    """This test comes last, since its order ends the service's work."""
+    page = enter()
+    page.get_by_role("region", name="office").wait_for()
+    page.get_by_role("button", name="Stop…").click()
+    page.select_option("dialog select", "Everything")
+    page.fill("dialog [name=typed]", "platform")
+    page.get_by_role("button", name="Stop now").click()
+    expect(page.get_by_role("alert")).to_contain_text("Everything is stopped")
+    expect(page.get_by_label("Kill orders")).to_contain_text("Kill order on platform")
+    expect(page.get_by_role("region", name="office").locator(".state")).to_contain_text(
+        re.compile("stopped|paused")
+    )

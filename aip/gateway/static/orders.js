@@ -14,8 +14,9 @@ const LEVELS = {
   throttle: 'throttled', pause: 'paused', quarantine: 'quarantined', drain: 'draining', terminate: 'stopped', revoke: 'stopped', lockdown: 'stopped',
 }
 
-/** @type {Order[] | null} This is null until the first response, and after a failed request. */
-let standing = null
+/** @type {Order[]} These stay after a failed request, so that a stopped service does not turn into a serving one. */
+let standing = []
+let isCurrent = false
 let reading = {now() {}}
 
 /** Poll the orders in force for as long as the console is open. Return once the first request has ended. */
@@ -23,8 +24,9 @@ export const watchOrders = app => new Promise(ended => {
   reading = keep(async signal => {
     try {
       standing = await get('/project/orders', {signal})
+      isCurrent = true
     } catch (error) {
-      if (!signal.aborted) standing = null
+      if (!signal.aborted) isCurrent = false
       throw error
     } finally {
       ended(null)
@@ -34,7 +36,8 @@ export const watchOrders = app => new Promise(ended => {
   if (document.hidden) ended(null)
 })
 
-export const standingOrders = () => standing
+/** Return the orders in force, or null if the latest request for them has failed. */
+export const standingOrders = () => (isCurrent ? standing : null)
 
 /**
  * Describe the strictest of the orders that name something of the service `run`, or return ''.
@@ -44,7 +47,7 @@ export const standingOrders = () => standing
  */
 function stateUnder(run, isWhole, isInPart) {
   const strictest = fits => Object.keys(LEVELS).findLast(level =>
-    standing?.some(order => order.level === level && order.services.some(covered => covered.run === run && fits(covered))))
+    standing.some(order => order.level === level && order.services.some(covered => covered.run === run && fits(covered))))
   const [whole, part] = [LEVELS[strictest(isWhole)], LEVELS[strictest(isInPart)]]
   return [whole, part !== whole && `partly ${part}`].filter(Boolean).join(', ')
 }
@@ -135,7 +138,7 @@ const reach = ({target, services}) => services.flatMap(({plan, agents, in_part, 
  * @param {boolean} all
  */
 export function ordersView(app, all) {
-  if (!standing?.length) return nothing
+  if (!standing.length) return nothing
   const shown = standing.toSorted((one, other) => other.at - one.at).slice(0, all ? Infinity : SHOWN)
   /** @param {Order} order */
   const row = order => html`<li><p>${icon('killed')}<b>Kill order on ${text(order.target)}</b> <span class="dim">${joined([

@@ -299,9 +299,8 @@ class StepEnded(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     raised: bytes | None = None  # The function's exception, encoded by `typed_values.pack_error`.
     place: float = 0
     secrets: tuple[str, ...] = ()  # The names of the resolved secrets that the result contains.
-    is_from_record: bool = (
-        False  # True if other work has acted under the business key, so this step has only got its result.
-    )
+    # True if other work has acted under the business key, so this step has only got its result.
+    is_from_record: bool = False
 
 
 class StepCancelled(msgspec.Struct, frozen=True, array_like=True, tag="c"):

@@ -145,9 +145,8 @@ async def note_call(turn: CellTurn, name: str, key: str, callee: str) -> None:
         if (act := msgspec.json.decode(line, type=Followed | None)) is None:
             await note_effect(turn, name, key, callee)
         else:
-            if act == Followed(
-                act.name
-            ):  # Only `report` makes such an act, for a call that it `is_replayed`.
+            # Only `report` makes an act that has nothing but a name, for a call whose result is replayed.
+            if act == Followed(act.name):
                 turn.whole.keys.from_record.add((name, key))
             await _follow(turn, act._replace(older_mark=""))
 
