@@ -136,7 +136,7 @@ export function overviewPage(app) {
     return html`<dl>${linked('Ready', open?.ready, work({state: 'ready', agent: service}), open?.ready ? `oldest ${duration(open.oldest_s)}` : '')}
       ${linked('Running', open?.running, work({state: 'running', agent: service}))}
       ${linked('Waiting', open?.waiting, work({state: 'waiting', agent: service}))}
-      ${linked('Failed', dead?.reduce((sum, row) => sum + row.count, 0), address({all: 'true', kind: 'failed,stalled', agent: service}, 'inbox'),
+      ${linked('Failed', dead?.reduce((sum, row) => sum + row.count, 0), address({kind: 'failed,stalled', agent: service}, 'inbox'),
         joined([!app.may('admin') && 'of yours', since]), true)}</dl>`
   }
 
