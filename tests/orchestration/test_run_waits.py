@@ -158,7 +158,7 @@ def test_a_batch_gets_more_than_256_approvals() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "most"), [("OPEN_GATES_MAX", 3), ("CALLS_CHARS_MAX", 3 * len(json.dumps(REFUND)))]
+    ("name", "most"), [("OPEN_GATES_MAX", 3), ("OPEN_CALLS_CHARS_MAX", 3 * len(json.dumps(REFUND)))]
 )
 def test_a_batch_starts_no_new_item_while_many_wait(
     monkeypatch: pytest.MonkeyPatch, name: str, most: int

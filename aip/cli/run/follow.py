@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 FRAMES_PER_S = 8
 TAIL_LINES = 8  # The number of log lines shown for a failed task; `aip logs` prints all.
 FAILED_TASKS_SHOWN_MAX = 3  # The maximum number of failed tasks shown. They usually share one cause.
+GATES_SHOWN_MAX = 20  # The most open approvals that are printed. A table may have thousands.
 POLL_EVERY_S = 1.0  # How often the audit log is checked for failed starts. A start takes about a second.
 WARNINGS_MAX = 20  # The maximum number of warnings about distinct start failures.
 # Matches the ids and numbers in an error message, which are ignored when detecting repeats of the same failure.
@@ -70,22 +71,22 @@ def show_progress(session: Session, platform: RunWatcher, run_id: str) -> None:
                 break
 
 
-def changes(old: RunView | None, new: RunView) -> list[str]:
+def changes(old: RunView | None, new: RunView, now_s: float = 0.0) -> list[str]:
     """Describe the changes between two views of a run as log lines."""
     before = {task.name: task for task in old.tasks} if old else {}
     lines: list[str] = []
-    for task in new.tasks:
+    unlisted = {gate.task for gate in new.gates[GATES_SHOWN_MAX:]}
+    for task in (task for task in new.tasks if task.name not in unlisted):
         last = before.get(task.name)
         if (last.state if last else "pending") != task.state:
             lines.append(_state_change(task))
         elif task.total and last and _tenth(task) != _tenth(last):
-            lines.append(
-                f"{task.name} {task.done}/{task.total}" + (f", {task.failed} failed" if task.failed else "")
-            )
+            failed = f", {task.failed} failed" if task.failed else ""
+            lines.append(f"{task.name} {task.done}/{task.total}{failed}{task.outlook(now_s)}")
     open_gates = {gate.task for gate in old.gates} if old else set()
     lines += [
         f"{gate.task} asks: {text.line(gate.question)} ({gate.command(new.run_id)})"
-        for gate in new.gates
+        for gate in new.gates[:GATES_SHOWN_MAX]
         if gate.task not in open_gates
     ]
     if old is None or old.state != new.state:
@@ -94,7 +95,7 @@ def changes(old: RunView | None, new: RunView) -> list[str]:
 
 
 def _tenth(task: TaskView) -> int:
-    return 10 * (task.done + task.failed) // (task.total or 1)
+    return 10 * (task.done + task.failed + task.asking) // (task.total or 1)
 
 
 def _state_change(task: TaskView) -> str:
@@ -120,7 +121,7 @@ def _display(session: Session) -> Iterator[Callable[[RunView], None]]:
         nonlocal latest
         if not is_live:
             now = text.clock_time(session.clock())
-            for line in changes(latest, new):
+            for line in changes(latest, new, session.clock()):
                 session.say(f"{now} {line}")
         latest = new
 
@@ -180,7 +181,11 @@ def explain(session: Session, runs: RunReader, view: RunView) -> None:
     if view.state == "failed" and not failed and view.cause:
         session.say(f"failed: {text.line(view.cause.get('message', ''))}")
     elif view.state == "held":
-        for gate in view.gates:
+        if view.gates[GATES_SHOWN_MAX:]:
+            session.say(
+                f"{len(view.gates):,} decisions are open; `aip inbox` lists all, and these are the first"
+            )
+        for gate in view.gates[:GATES_SHOWN_MAX]:
             session.say(f"{'in doubt' if gate.doubt else 'awaiting approval'}: {text.line(gate.question)}")
             if gate.council or gate.doubt:
                 session.say(f"  next  {gate.command(run_id)}")

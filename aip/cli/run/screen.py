@@ -120,10 +120,9 @@ def select_tasks(tasks: tuple[TaskView, ...], lines_max: int) -> list[TaskView]:
     if len(tasks) <= lines_max:
         return list(tasks)
     urgency = {state: index for index, state in enumerate(_URGENCY)}
-    ranked = sorted(
-        range(len(tasks)),
-        key=lambda i: (urgency.get(tasks[i].state, len(_URGENCY)), -(tasks[i].finished_at_s or 0.0), i),
-    )
+    # A task whose items wait for people comes first, or its own gates would push its progress off the screen.
+    ranks = [0 if task.asking else urgency.get(task.state, len(_URGENCY)) for task in tasks]
+    ranked = sorted(range(len(tasks)), key=lambda i: (ranks[i], -(tasks[i].finished_at_s or 0.0), i))
     return [tasks[index] for index in sorted(ranked[:lines_max])]
 
 
@@ -134,10 +133,10 @@ def task_line(task: TaskView, now_s: float, name_cells: int, ascii_only: bool) -
     name = set_cell_size(text.line(task.name), name_cells)
     line = Text().append(f"{'*' if task.critical else ' '} {mark} ", style)
     line.append(name, "bold" if task.state == "running" else "")
-    return line.append(f"{took:>9}  ", "dim").append_text(task_details(task, ascii_only))
+    return line.append(f"{took:>9}  ", "dim").append_text(task_details(task, now_s, ascii_only))
 
 
-def task_details(task: TaskView, ascii_only: bool) -> Text:
+def task_details(task: TaskView, now_s: float, ascii_only: bool) -> Text:
     """Return the text to the right of a task's name: its progress, its error, or its agent."""
     line = Text()
     if task.total is not None:
@@ -146,7 +145,7 @@ def task_details(task: TaskView, ascii_only: bool) -> Text:
         )
         if task.failed:
             line.append(f", {task.failed} failed", "red")
-        line.append("  ")
+        line.append(f"{task.outlook(now_s)}  ")
     elif task.fraction is not None and not task.terminal:
         percent = round(min(max(task.fraction, 0.0), 1.0) * 100)
         line.append_text(bar(percent, 0, 100, ascii_only)).append(f" {percent}%  ")

@@ -6,7 +6,7 @@ missing fields default to empty values and unknown fields are ignored.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -21,6 +21,7 @@ Json = Mapping[str, Any]
 
 # The error codes of tasks that were ended by a cancellation or a kill order.
 INTERRUPTED = ("undelivered.cancelled", "refused.killed")
+RATE_ITEMS_MIN = 50  # A rate of fewer items would mostly measure the start of the agents.
 TERMINAL_TASKS = frozenset({"succeeded", "failed", "skipped", "cancelled"})
 
 
@@ -40,6 +41,8 @@ class TaskView:
     fraction: float | None = None
     error: Json | None = None
     critical: bool = False
+    kept: int = 0  # The items that had ended before a person's retry.
+    asking: int = 0  # The items that wait for a person.
 
     @property
     def terminal(self) -> bool:
@@ -49,6 +52,22 @@ class TaskView:
         if self.started_at_s is None:
             return None
         return max((now_s if self.finished_at_s is None else self.finished_at_s) - self.started_at_s, 0.0)
+
+    def outlook(self, now_s: float) -> str:
+        """Return the rest of a line that counts items: how many wait for a person, their rate, and the time left."""
+        words = f", {self.asking} waiting for a person" if self.asking else ""
+        passed, took_s = self.done + self.failed + self.asking, self.took_s(now_s) or 0.0
+        if self.state != "running" or passed - self.kept < RATE_ITEMS_MIN or took_s < 1:
+            return words
+        rate = (passed - self.kept) / took_s
+        pace = (
+            f"{rate:.0f}/s"
+            if rate >= 10
+            else f"{rate * 60:.0f}/min"
+            if rate >= 1 / 6
+            else f"{rate * 3600:.0f}/h"
+        )
+        return f"{words}, {pace}, about {text.duration(round(((self.total or 0) - passed) / rate))} left"
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +169,9 @@ def read(view: Json) -> RunView:
     critical = {str(step.get("task")) for step in view.get("critical_path") or ()}
     spend = view.get("spend") or {}
     spent, reserved, limits = (spend.get(name) or {} for name in ("spent", "reserved", "limits"))
+    # A gate that an item has opened is named `TASK.KIND-NUMBER`.
+    named = (str(gate.get("task", "")).rpartition(".") for gate in view.get("gates") or ())
+    asking = Counter(task for task, _, kind in named if not kind.startswith("event"))
     return RunView(
         run_id=str(view.get("run", "")),
         plan=str(view.get("plan", "")),
@@ -158,7 +180,10 @@ def read(view: Json) -> RunView:
         submitted_by=str(view.get("submitted_by") or ""),
         started_at_s=view.get("accepted_at_s"),
         finished_at_s=view.get("finished_at_s"),
-        tasks=tuple(_task(name, task, name in critical) for name, task in (view.get("tasks") or {}).items()),
+        tasks=tuple(
+            _task(name, task, name in critical, asking[name])
+            for name, task in (view.get("tasks") or {}).items()
+        ),
         gates=tuple(_gate(gate) for gate in view.get("gates") or ()),
         budget=tuple(
             BudgetView(unit, int(spent.get(unit, 0)), int(reserved.get(unit, 0)), limits.get(unit))
@@ -187,7 +212,7 @@ def _slots(found: Json) -> str:
     return f"waits for slots of {found['kind']}{bid}"
 
 
-def _task(name: str, task: Json, critical: bool) -> TaskView:
+def _task(name: str, task: Json, critical: bool, gates: int) -> TaskView:
     items = task.get("items") or {}
     progress = task.get("progress") or {}
     return TaskView(
@@ -204,6 +229,8 @@ def _task(name: str, task: Json, critical: bool) -> TaskView:
         fraction=progress.get("fraction"),
         error=task.get("error"),
         critical=critical,
+        kept=int(items.get("kept", 0)),
+        asking=min(gates, int(items.get("waiting_for_retry", 0))),
     )
 
 

@@ -13,7 +13,7 @@ gates stay open. They are withdrawn if the unit's next attempt no longer needs t
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -177,13 +177,13 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
     return {key: value for key, value in record.items() if value}
 
 
-def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | None]]:
-    """Yield (unit number, error) for each of the task's units of work whose wait for a gate is over.
+def decided_units(run: Run, task: TaskRun, units: Iterable[int]) -> Iterator[tuple[int, GateDenied | None]]:
+    """Yield (unit number, error) for each of these units of work whose wait for a gate is over.
 
     The error is None if the work may continue.
     """
-    for (number, unit), repeat in sorted(run.repeats.items()):
-        if number == task.number and (
+    for unit in units:
+        if (repeat := run.repeats.get((task.number, unit))) and (
             ended := [name for name in repeat.gates if run.tasks[name].state.terminal]
         ):
             yield unit, next(filter(None, (_denial(run, task, name) for name in ended)), None)
@@ -214,12 +214,12 @@ def unsettled_units(run: Run, task: TaskRun) -> dict[int, bool]:
     return units
 
 
-def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
-    """Yield the task's open gates that are no longer needed.
+def withdrawn_gates(run: Run, task: TaskRun, units: Iterable[int]) -> Iterator[TaskRun]:
+    """Yield the open gates of these units of work that are no longer needed.
 
     Each gate was opened by one of the task's calls. The gate is obsolete once that call has ended, or waits for something else.
     """
-    for number in list(run.open_gates.get(task.number, ())):
+    for number in sorted(number for unit in units for number in run.unit_gates[task.number, unit]):
         gate, approval = run.order[number], run.approvals[number]
         if task.units is None or gate.state.terminal or (gate.gate and gate.gate.decision):
             continue

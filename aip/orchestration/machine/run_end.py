@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from ...errors import AIPError, BudgetExceeded, ErrorRecord, to_record
+from ...errors import AIPError, BudgetExceeded, ErrorRecord, InvalidPayload, to_record
 from ...runtime import codec
 from ...runtime.settlement import Ending, Fate, Open, settle
 from ..artifact import ArtifactRef
@@ -146,7 +146,13 @@ def _finish(step: RunStep) -> None:
 
 def encoded_outputs(step: RunStep) -> tuple[dict[str, Any], ev.Value, bytes]:
     outputs = step.scopes.plan_outputs()
-    data = codec.encode(outputs, step.limits)
+    try:
+        data = codec.encode(outputs, step.limits)
+    except InvalidPayload as error:
+        raise InvalidPayload(
+            f"all tasks have ended, but the plan's outputs cannot be stored: {error.message}",
+            hint=f"do not submit the work again: `aip run export {step.run.id}` writes the result of each item",
+        ) from None
     inline = len(data) <= step.limits.inline_bytes_max
     return outputs, data if inline else ArtifactRef.of(data), data
 

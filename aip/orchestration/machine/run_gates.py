@@ -134,12 +134,13 @@ def ask_people(
 
 def apply_decisions(step: RunStep, task: TaskRun) -> None:
     """Continue or fail the task's work that waited for a decision and has received it. Cancel the task's obsolete gates."""
-    for unit, denied in decided_units(step.run, task):
+    units = step.queue.take_changed(task)
+    for unit, denied in decided_units(step.run, task, units):
         if denied is None:
             if not step.queue.is_due(task, unit):
                 step.delay(task, unit, step.now_s)
         elif not step.run.ending:
             record = located(task, unit, to_record(denied))
             step.emit(ev.UnitFailed(step.now_s, task.name, unit, record))
-    for gate in withdrawn_gates(step.run, task):
+    for gate in withdrawn_gates(step.run, task, units):
         step.end(gate, TaskState.CANCELLED)

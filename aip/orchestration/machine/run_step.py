@@ -79,6 +79,8 @@ class RunStep:
         return EFFORT.steps > self._effort_max
 
     def emit(self, event: ev.AnyEvent) -> None:
+        if self.run.approvals:
+            self.queue.note(event)
         self.run.apply(event)
         self.result.events.append(event)
 

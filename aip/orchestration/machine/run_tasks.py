@@ -62,9 +62,7 @@ APPROVAL_SUFFIX = ".approval"
 QUESTION_SUFFIX = ".question"
 DOUBT_SUFFIX = ".doubt"
 EVENT_SUFFIX = ".event"
-# These limit the number of a task's open gates, and the total size of the call arguments that they show. At either limit, the
-# task starts no more items. Every status report of a run includes all open gates, and must stay small.
-OPEN_GATES_MAX = 1_000
+# The most characters of call arguments that the open gates of one task or item show. Further requests wait for a later attempt.
 CALLS_CHARS_MAX = 2 * 2**20
 
 IDLE, ACTIVE, DELAYED, DONE, FAILED = range(5)

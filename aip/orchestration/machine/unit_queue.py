@@ -5,7 +5,8 @@ Tasks are ordered as in `ready_queue.py`. Within a task, due retries come before
 A task is skipped in three cases. It already has `max_parallel` running units. One of its labels is at the plan's
 `concurrency_by_label` limit. Or it needs budget that other tasks have reserved.
 
-A task also starts no new unit while too many of its units wait for people.
+A task also starts no new unit while too many of its units wait for people. Below that limit, waiting units cost the others
+nothing: they take no slot, and their gates are looked at only after an event that concerns them (`note`).
 """
 
 from __future__ import annotations
@@ -14,14 +15,20 @@ from collections.abc import Mapping
 from heapq import heappop, heappush
 
 from ..graph import upward_ranks
+from . import run_events as ev
 from .decision import unsettled_units
 from .ready_queue import ReadyQueue
 from .run_state import Run
-from .run_tasks import CALLS_CHARS_MAX, DELAYED, OPEN_GATES_MAX, TaskRun
+from .run_tasks import DELAYED, TaskRun
+
+# These limit the number of a task's open gates, and the total size of the call arguments that they show. At either limit, the
+# task starts no more items. Every status report of a run includes all open gates, and must fit into one packet.
+OPEN_GATES_MAX = 10_000
+OPEN_CALLS_CHARS_MAX = 8 * 2**20
 
 
 class UnitQueue:
-    __slots__ = ("_due", "_run", "_short", "_tasks")
+    __slots__ = ("_changed", "_due", "_run", "_short", "_tasks")
 
     def __init__(self, run: Run, weights: Mapping[str, float] | None = None) -> None:
         """`weights` holds the expected duration of each task in seconds."""
@@ -34,6 +41,8 @@ class UnitQueue:
         self._tasks = ReadyQueue([ranks[task.name] for task in order], [task.spec.priority for task in order])
         self._due: dict[int, list[int]] = {}  # For each task, a heap of its delayed units that are due.
         self._short: list[TaskRun] = []  # Tasks that wait for budget.
+        # For each task, the units whose waits may have changed. A task without an entry needs a look at all of them.
+        self._changed: dict[int, set[int]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._tasks)
@@ -129,9 +138,37 @@ class UnitQueue:
                 return due[0]
             heappop(due)
         gates = self._run.open_gates.get(task.number)
-        if gates and (len(gates) >= OPEN_GATES_MAX or sum(gates.values()) >= CALLS_CHARS_MAX):
+        if gates and (len(gates) >= OPEN_GATES_MAX or sum(gates.values()) >= OPEN_CALLS_CHARS_MAX):
             return None  # Too many of the task's calls wait for people. It is queued again when a wait ends.
         return units.cursor if units.cursor < units.count else None
+
+    # Units that wait for people
+
+    def note(self, event: ev.AnyEvent) -> None:
+        """Remember the unit whose wait an event may change. The event must not have been applied yet."""
+        run = self._run
+        if isinstance(event, ev.AttemptSucceeded | ev.AttemptFailed | ev.AttemptFenced):
+            number, unit = run.in_flight[event.lease].task.number, run.in_flight[event.lease].unit
+        elif isinstance(event, ev.UnitFailed | ev.ApprovalAsked):
+            number, unit = run.tasks[event.task].number, event.unit
+        elif isinstance(event, ev.TaskEnded) and (
+            approval := run.approvals.get(run.tasks[event.task].number)
+        ):
+            _, number, unit = approval
+        else:
+            if isinstance(event, ev.RunRetried | ev.RunEnding):
+                self._changed.clear()
+            return
+        if number in self._changed:
+            self._changed[number].add(unit)
+
+    def take_changed(self, task: TaskRun) -> list[int]:
+        """Return the task's units with gates whose waits may have changed since the last call."""
+        gates, changed = self._run.unit_gates, self._changed.get(task.number)
+        self._changed[task.number] = set()
+        if changed is None:
+            return sorted(unit for number, unit in gates if number == task.number)
+        return sorted(unit for unit in changed if (task.number, unit) in gates)
 
     # Budget
 

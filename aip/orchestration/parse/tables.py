@@ -30,10 +30,12 @@ from ...documents.reader import FILE_BYTES_MAX
 from ...documents.table import Fault, Table, TableInvalid, TableOptions, column_key, of_records, read_table
 from ...documents.table_values import DATES, NUMBERS, Column, Mistake
 from ...errors import AIPError
+from ...runtime import codec
 from ..expressions.expression import Template
 from ..plan import InputSpec, Plan, TaskSpec
 
 MISTAKES_MAX = 20  # The most mistakes that an error lists. The others are counted.
+STORED_BYTES_MAX = 64 * 2**20  # A run's inputs travel to the orchestrator in one packet.
 CELL_CHARS_MAX = 40  # A mistake quotes this much of its cell.
 
 Manifests = Mapping[str, Mapping[str, Any]]
@@ -76,6 +78,11 @@ def with_tables(
             rows.check_computed(values, name)
             for _, message in violations(values[name], {**spec.schema, "items": True}):
                 raise TableInvalid(f"{rows.table.name} {message}", hint=f"see inputs.{name} in the plan")
+            if (size_bytes := len(codec.encode_record(values))) > STORED_BYTES_MAX:
+                raise TableInvalid(
+                    f"{rows.table.name} is too large: its rows take {size_bytes >> 20} MiB, limit {STORED_BYTES_MAX >> 20}",
+                    hint="split it, or list the columns that no task needs under the input's `ignore`",
+                )
             warnings += rows.warnings
     return values, warnings
 
