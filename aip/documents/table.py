@@ -99,10 +99,12 @@ def read_table(data: bytes, name: str, options: TableOptions, wanted: Collection
             f"{name} is not a table, or is damaged", hint="save it as CSV, Excel, JSON Lines or Parquet"
         )
     text = _text(data, name, options.encoding)
-    if re.match(r"\s*(\{|\[\s*[{\]])", text):
+    if text.startswith("```") and (fence := stray(text[:3])):
+        raise TableInvalid(f"{name} begins with {fence.message}", hint=fence.hint)
+    if re.match(r"\s*(\{|\[\s*[{\]])", text) or (
+        name.lower().endswith((".jsonl", ".ndjson")) and text.strip()
+    ):
         return of_records(name, _json_records(text, name), "row" if text.lstrip()[0] == "[" else "line")
-    if found := text.startswith("```") and stray(text[:3]):
-        raise TableInvalid(f"{name} begins with {found.message}", hint=found.hint)
     return _below_header(name, _csv_rows(text, name, wanted), wanted)
 
 
@@ -149,12 +151,15 @@ def _below_header(name: str, rows: Iterator[Row], wanted: Collection[str]) -> Ta
     filled = list(islice((row for row in rows if any(row[1])), ROWS_MAX + TITLE_ROWS_MAX + 2))
     if not filled:
         raise TableInvalid(f"{name} is empty", hint="a table begins with a row that names its columns")
-    top = filled[: TITLE_ROWS_MAX + 1]
+    top = [
+        (row, [cell.text if isinstance(cell, Fault) else cell for cell in cells])
+        for row, cells in filled[: TITLE_ROWS_MAX + 1]
+    ]
     at = max(
         range(len(top)),
         key=lambda index: (_matches(top[index][1], wanted), sum(map(bool, top[index][1])) > 1),
     )
-    (number, names), body = filled[at], filled[at + 1 :]
+    (number, names), body = top[at], filled[at + 1 :]
     width = max(index for index, cell in enumerate(names) if cell) + 1
     _check_size(name, len(body), width)
     # An unquoted comma in an amount shifts the later cells. If the last of them is empty, only the row's length shows that.
@@ -235,7 +240,7 @@ def _sheet_rows(data: bytes, name: str, options: TableOptions) -> Iterator[Row]:
         cells: list[Any] = [None] * width
         for column, given in enumerate(texts):
             cell = _cell(text := given if isinstance(given, str) else given[0])
-            if "~~" in text:
+            if text.count("~~") > 1:
                 cell = Fault(text.replace("~~", ""), "is struck through: delete it, or remove the line")
             elif cell and (row, column) in merged:
                 cell = Fault(text, "is merged with the cells below it: give each row its own value")

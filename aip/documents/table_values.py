@@ -44,7 +44,9 @@ _WRITTEN = {
     )
     for mark, other in (".,", ",.")
 }
-_SHORTENED = re.compile(r"-?\d(?:[.,]\d+)?E\+\d\d")  # This is how Excel saves a long number to CSV.
+_SHORTENED = re.compile(
+    r"-?\d(?:[.,]\d+)?E\+(?:1[1-9]|[2-9]\d)"
+)  # This is how Excel saves a long number to CSV.
 _DAY = re.compile(r"(\d{1,4})([-./])\s?(\d\d?)\2\s?(\d{1,4})(?:(?:T|,? +)(.+))?", re.ASCII)
 _NAMED_DAYS = ("%d %B %Y", "%d %b %Y", "%B %d %Y", "%b %d %Y")
 _CLOCKS = ("%H:%M", "%H:%M:%S", "%I:%M %p", "%I:%M:%S %p")
@@ -142,6 +144,12 @@ class Column:
         if not isinstance(cell, str):
             if not (number := Decimal(str(cell))).is_finite() or abs(number.adjusted()) > NUMBER_CHARS_MAX:
                 raise Mistake("is not a usable number")
+            if (
+                self.kind == "decimal"
+                and isinstance(cell, float)
+                and float(f"{cell:.{EXACT_DIGITS_MAX}g}") != cell
+            ):
+                raise Mistake("is a float that may have been rounded: give the amount as a text or a Decimal")
             return number
         readings, unit = _numbers(cell)
         if _has_lost_digits(cell):
@@ -233,8 +241,9 @@ def _numbers(text: str) -> tuple[dict[str, Decimal], str]:
     """Return the value of a text under each decimal mark that can read it, and its unit."""
     if isinstance(text, Stored):
         digits, _, unit = text.partition(" ")
-        with suppress(ArithmeticError):  # A date or a code with a mask is stored as a number too.
-            return {".": Decimal(digits.removesuffix("%")).scaleb(-2 * digits.endswith("%"))}, unit
+        with suppress(ArithmeticError):  # A date or a code such as 123 456 is stored as a number too.
+            if not any(map(str.isdigit, unit)):
+                return {".": Decimal(digits.removesuffix("%")).scaleb(-2 * digits.endswith("%"))}, unit
         return {}, ""
     units = _CURRENCY.findall(text)
     bare = " ".join(_CURRENCY.sub("", text).replace("−", "-").split())

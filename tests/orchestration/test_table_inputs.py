@@ -232,7 +232,27 @@ def test_the_plan_renames_and_ignores_columns() -> None:
     assert "kind" not in rows_of(CSV.replace("kind", "Art"), "ignore: [art]")[0]
     plan = plan_of()
     values, warnings = with_tables(plan, {"claims": [row | {"clerk": "Al"} for row in ROWS]}, manifests())
-    assert (values["claims"], warnings) == (ROWS, ["input claims: no capability takes these columns: clerk"])
+    assert values["claims"] == ROWS
+    assert "no capability takes these columns: clerk" in warnings[0]
+
+
+def test_a_row_of_totals_is_no_claim() -> None:
+    arguments = '{id: "${{ item.id }}", usd: "${{ item.usd }}"}'
+    assert "row 4, column usd: is the total" in refusal(
+        "id,usd\nA,1\nB,2\nTotal,3\n", "", arguments, id=str, usd=int
+    )
+    assert len(rows_of("id,usd\nA,1\nB,2\nTotal,7\n", "", arguments, id=str, usd=int)) == 3
+
+
+def test_a_parameter_may_take_the_whole_table() -> None:
+    data = CSV.replace("1234.50", '"1,234.50"')
+    assert rows_of(data, "", '{claims: "${{ inputs.claims }}"}', claims=list[Claim]) == ROWS
+
+
+def test_rows_without_known_types_stay_text_with_a_warning() -> None:
+    values, [warning] = with_tables(plan_of(), {"claims": ROWS}, {"other": {"capabilities": {}}})
+    assert values["claims"] == ROWS
+    assert "the rows are not checked for pay" in warning
 
 
 def test_mistakes_are_listed_together_and_the_rest_are_counted() -> None:

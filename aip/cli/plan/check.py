@@ -269,9 +269,10 @@ def _checked_inputs(
     )
     values, said = with_tables(plan, resolve_inputs(optional, given), known, path.parent, reads_paths=True)
     rows = {name: len(values[name]) for name in plan.tables if values[name] is not None}
-    hint = "list them under the input's `ignore`"
+    parts = (line.rpartition("; ") for line in said)
     return rows, [
-        Problem.at("check.unused", plan.inputs[plan.tables[0]].position, line, hint) for line in said
+        Problem.at("check.unused", plan.inputs[plan.tables[0]].position, what, hint)
+        for what, _, hint in parts
     ]
 
 

@@ -11,6 +11,7 @@ task with `for_each: ${{ inputs.NAME }}`:
     amount: ${{ item.amount }}   the column `amount` has the type of the parameter
     any other expression         its value for each row, unless it reads the result of a task
 
+A parameter that takes the whole table as a list of models gives it types too.
 The input's own `properties` give types to further columns. Any other column stays text. A column that a model lacks is left out
 with a warning. It is a mistake if a field has no column, since the field's default might then replace the file's values.
 """
@@ -19,6 +20,8 @@ from __future__ import annotations
 
 import base64
 import binascii
+import math
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -37,6 +40,9 @@ from ..plan import InputSpec, Plan, TaskSpec
 MISTAKES_MAX = 20  # The most mistakes that an error lists. The others are counted.
 STORED_BYTES_MAX = 64 * 2**20  # A run's inputs travel to the orchestrator in one packet.
 CELL_CHARS_MAX = 40  # A mistake quotes this much of its cell.
+
+_EMPTY = "is empty"
+_TOTAL = re.compile(r"(?i)(?:grand )?totals?|sum|summe|gesamt(?:summe)?|totale|totaal|somme")
 
 Manifests = Mapping[str, Mapping[str, Any]]
 
@@ -84,6 +90,11 @@ def with_tables(
                     hint="split it, or list the columns that no task needs under the input's `ignore`",
                 )
             warnings += rows.warnings
+            if uses.unchecked and manifests and not spec.schema["items"].get("properties"):
+                warnings.append(
+                    f"{rows.table.name}: the rows are not checked for {', '.join(uses.unchecked)}, where cells may "
+                    f"stay text; give the columns their types under inputs.{name}.properties"
+                )
     return values, warnings
 
 
@@ -131,6 +142,11 @@ class _Field:
     is_required: bool = False  # Whether each row needs this key.
     defaults: list[Any] = field(default_factory=list)
 
+    @property
+    def has_default(self) -> bool:
+        """Whether the capabilities that give this field a default agree on it."""
+        return bool(self.defaults) and all(default == self.defaults[0] for default in self.defaults)
+
 
 @dataclass(slots=True)
 class _Uses:
@@ -139,6 +155,7 @@ class _Uses:
     fields: dict[str, _Field] = field(default_factory=dict)
     # The names of the fields of each model that gets a whole row, and takes no other fields.
     models: list[set[str]] = field(default_factory=list)
+    unchecked: list[str] = field(default_factory=list)  # The tasks whose use of the rows has no known types.
     computed: list[tuple[TaskSpec, str, Template, Any]] = field(default_factory=list)
 
     @classmethod
@@ -146,16 +163,27 @@ class _Uses:
         uses = cls()
         uses._object(spec.schema["items"], is_open=True)
         for task in (*plan.tasks.values(), *plan.closing.values()):
-            if task.for_each is not None and _path(task.for_each) == ("inputs", spec.name):
-                uses._task(task, manifests)
+            uses._task(task, spec, manifests)
         return uses
 
-    def _task(self, task: TaskSpec, manifests: Manifests) -> None:
+    def _task(self, task: TaskSpec, spec: InputSpec, manifests: Manifests) -> None:
         agents = (
             task.vote.voters if task.vote else task.market.bidders if task.market else (task.agent or "",)
         )
         offered = (manifests.get(agent, {}).get("capabilities", {}) for agent in dict.fromkeys(agents))
         schemas = [known[task.capability].get("input", True) for known in offered if task.capability in known]
+        whole = ("inputs", spec.name)
+        for schema in schemas if isinstance(task.arguments.source, Mapping) else ():
+            for key, below in _members(schema):
+                if _path(Template(task.arguments.source.get(key))) == whole:
+                    self._object(with_definitions(_model(below).get("items", True), schema))
+        if task.for_each is None or ".".join(whole) not in task.for_each.references:
+            return
+        is_direct = _path(task.for_each) == whole
+        if not (is_direct and schemas):
+            self.unchecked.append(task.name)
+        if not is_direct:
+            return
         for schema in schemas or [True]:
             self._argument(task, "with", task.arguments.source, schema)
         if task.idempotency_key is not None:
@@ -190,7 +218,8 @@ class _Uses:
     def _field(self, key: str, schema: Any, is_required: bool) -> None:
         wanted = self.fields.setdefault(key, _Field())
         wanted.is_required |= is_required
-        wanted.defaults += [schema["default"]] if isinstance(schema, Mapping) and "default" in schema else []
+        if isinstance(schema, Mapping) and "default" in schema:
+            wanted.defaults.append(schema["default"])
         wanted.columns.append(Column.of(schema))
         wanted.columns.sort(key=lambda column: not column.kind)
 
@@ -232,7 +261,9 @@ class _Rows:
             wanted.columns = wanted.columns or [Column.of(True)]
         self._settle({places[key]: wanted.columns[0] for key, wanted in fields.items()}, is_python)
         absent = {
-            key: use.defaults[0] for key, use in self._uses.fields.items() if use.is_required and use.defaults
+            key: use.defaults[0]
+            for key, use in self._uses.fields.items()
+            if use.is_required and use.has_default
         }
         rows = []
         for number, cells in self.table.rows:
@@ -243,10 +274,17 @@ class _Rows:
                 except Mistake as mistake:
                     text = str(cell.text if isinstance(cell, Fault) else cell)
                     text = text if len(text) <= CELL_CHARS_MAX else f"{text[:CELL_CHARS_MAX]}…"
-                    shown = "the cell" if cell in (None, "") else repr(text)
+                    shown = "the cell" if mistake.args == (_EMPTY,) else repr(text)
                     self._note(number, self.table.header[place], f"{shown} {mistake}")
                 if row.get(key) is UNKNOWN:
                     del row[key]
+        self._raise_mistakes()
+        if rows[2:] and any(_TOTAL.fullmatch(str(cell).rstrip(":")) for cell in self.table.rows[-1][1]):
+            for key in (key for key, wanted in fields.items() if wanted.columns[0].kind in NUMBERS):
+                *others, last = (float(row.get(key) or 0) for row in rows)
+                if last and math.isclose(last, math.fsum(others), rel_tol=1e-4):
+                    message = "is the total of the rows above, and would count as one more: delete this row"
+                    self._note(self.table.rows[-1][0], self.table.header[places[key]], message)
         self._raise_mistakes()
         return rows
 
@@ -257,10 +295,10 @@ class _Rows:
         if cell is None or (cell == "" and not is_text) or cell != cell:
             if not wanted.is_required and first.kind:
                 return UNKNOWN
-            if wanted.defaults:
+            if wanted.has_default:
                 return wanted.defaults[0]
             if any(next(violations(None, column.schema), None) for column in wanted.columns):
-                raise Mistake("is empty")
+                raise Mistake(_EMPTY)
             return None
         value = first.value(cell, self._options.decimal, self._options.date_order)
         for column in others:
@@ -289,7 +327,7 @@ class _Rows:
         unknown = [key for key in places if key not in fields]
         lacking = [key for key in headers if key not in places]
         for key in lacking:
-            if key in options.columns or (fields[key].is_required and not fields[key].defaults):
+            if key in options.columns or (fields[key].is_required and not fields[key].has_default):
                 hint = nearest(headers[key], unknown) or f"the table has {', '.join(header)[:200]}"
                 self._note(None, headers[key], f"is missing; {hint} (see the input's `columns`)")
         defaulted = [key for key in lacking if key in taken or (key in fields and fields[key].defaults)]
@@ -302,7 +340,8 @@ class _Rows:
             )
         if self._uses.models and unknown:
             self.warnings.append(
-                f"{self.table.name}: no capability takes these columns: {', '.join(unknown)}"
+                f"{self.table.name}: no capability takes these columns: {', '.join(unknown)}; "
+                "list them under the input's `ignore`"
             )
             return {key: place for key, place in places.items() if key in fields}
         return places
