@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import io
 import json
+import zipfile
 from datetime import date, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -18,12 +19,15 @@ import xlsxwriter
 from hypothesis import given, strategies as st
 from pydantic import BaseModel, Field, TypeAdapter
 
+from aip.client.deployment.schedule import check_schedule
+from aip.client.remote import _with_folder
 from aip.documents import table
 from aip.documents.table import TableInvalid
 from aip.documents.table_values import Column
 from aip.errors import PlanInvalid, UsageError
 from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.parse.tables import MISTAKES_MAX, attached, with_tables
+from aip.orchestration.schedules import Schedule
 from aip.runtime import codec
 
 
@@ -43,7 +47,7 @@ ROWS = [
 ]
 
 
-def plan_of(keys: str = "", arguments: str = '{claim: "${{ item }}"}') -> Any:
+def source_of(keys: str = "", arguments: str = '{claim: "${{ item }}"}') -> bytes:
     text = f"""
 apiVersion: aip/v3
 kind: Plan
@@ -55,7 +59,11 @@ agents:
 tasks:
   pay: {{for_each: "${{{{ inputs.claims }}}}", agent: payer, capability: pay, with: {arguments}}}
 """
-    return parse(text.encode(), "plan.yaml")
+    return text.encode()
+
+
+def plan_of(*parts: str) -> Any:
+    return parse(source_of(*parts), "plan.yaml")
 
 
 def manifests(**parameters: Any) -> dict[str, Any]:
@@ -360,3 +368,35 @@ def test_only_a_local_submission_names_a_path(tmp_path: Path) -> None:
 def test_a_wrong_key_of_a_table_is_a_problem_of_the_plan(keys: str) -> None:
     with pytest.raises(PlanInvalid):
         plan_of(keys)
+
+
+def test_an_open_document_gives_its_stored_values() -> None:
+    def cell(text: str, stored: str = "") -> str:
+        return f"<t:table-cell {stored}><o:annotation><x:p>Seen</x:p></o:annotation><x:p>{text}</x:p></t:table-cell>"
+
+    spaces = {"o": "office", "t": "table", "x": "text"}
+    names = " ".join(
+        f'xmlns:{key}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"' for key, name in spaces.items()
+    )
+    cells = cell("x"), cell("1,234", 'o:value-type="float" o:value="1.234"')
+    rows = "".join(f"<t:table-row>{text}</t:table-row>" for text in cells)
+    body = f'<o:body><o:spreadsheet><t:table t:name="A">{rows}</t:table></o:spreadsheet></o:body>'
+    with zipfile.ZipFile(file := io.BytesIO(), "w") as archive:
+        archive.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        archive.writestr("content.xml", f"<o:document-content {names}>{body}</o:document-content>")
+    assert rows_of(file.getvalue(), "", '{x: "${{ item.x }}"}', x=Decimal) == [{"x": "1.234"}]
+
+
+def test_a_remote_client_attaches_the_file_and_a_schedule_refuses_it(tmp_path: Path) -> None:
+    (path := tmp_path / "plan.yaml").write_bytes(source := source_of())
+    (claims := tmp_path / "claims.csv").write_text(CSV)
+    sent = json.loads(json.dumps(_with_folder(path, {"claims": claims})["inputs"]))
+    assert with_tables(plan_of(), sent, manifests())[0] == {"claims": ROWS}
+    with pytest.raises(UsageError, match="cannot be scheduled with a file"):
+        check_schedule(
+            path,
+            source,
+            {"claims": str(claims)},
+            Schedule(name="daily", cron="0 9 * * *", created_at=0.0),
+            "ada",
+        )
