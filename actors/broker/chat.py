@@ -375,6 +375,8 @@ class BrokerChat:
         view = chat_views.whole(chat, turn, project.turns.output(turn), self._interrupts(who, project, turn))
         if notice := _notice_of(project, chat, turn):
             view["notice"] = notice
+        if turn.id in project.messages:
+            view["changed_at_s"] = project.messages.get(turn.id)[1].at
         return {**view, "error": _doubt_of(project, turn) or view["error"]}
 
     @handles(BrokerClient.chat_resume)

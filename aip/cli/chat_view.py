@@ -60,6 +60,8 @@ class TurnView:
             self.note(f"  left out: {text.line(gap, len(gap))}", "yellow")
         for title in dict.fromkeys(self._cited):
             self.note(f"  source: {text.line(title)}")
+        for line in turn.get("notice", "").splitlines():
+            self.note(f"  {text.line(line, len(line))}", "yellow")
         if turn["state"] == "done" or usage.get("tokens"):
             self.note(f"  {cost(usage)}")
 
@@ -113,5 +115,3 @@ def show_turn(session: Session, turn: Json) -> None:
     if turn["state"] != "done":
         why = f": {text.line(turn['error']['message'])}" if turn["error"] else ""
         view.note(f"  {turn['state']}{why}")
-    if "notice" in turn:
-        view.note(f"  {text.line(turn['notice'])}", "yellow")

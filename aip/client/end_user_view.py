@@ -6,8 +6,8 @@ The first row that fits an error gives its hint:
     waits for an effect in doubt               that it is being checked
     has not ended                              that it continues by itself
     has ended, and may have acted              not to repeat the request
-    has a retryable error, or a spent          to try again later
-      budget that renews
+    has a retryable error, a kill order,       to try again later
+      or a spent budget that renews
     has any other error                        that the same request will not help
 
 The broker marks the error of a turn that may have acted (`aip/messaging/chat_views.py`).
@@ -18,12 +18,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeVar, cast
 
-from ..errors import MAY_HAVE_ACTED, ApprovalDenied, BudgetExceeded, Cancelled, EffectInDoubt
+from ..errors import MAY_HAVE_ACTED, ApprovalDenied, BudgetExceeded, Cancelled, EffectInDoubt, Killed
+from ..results.chat import FAILED_TOOL
 
 Shown = TypeVar("Shown", bound=Mapping[str, Any])
 
-# The prefixes that mark a failed tool's result in AIP, LangGraph and the Agents SDK.
-_FAILED = ("error: ", "Error: ", "Error executing tool", "An error occurred while running the tool")
 _OPEN = ("accepted", "working", "asking", "held", "scheduled")
 _MESSAGES = {ApprovalDenied.code: "the request was not approved", Cancelled.code: "the answer was stopped"}
 _WAIT = "do not repeat the request: the answer will appear in this conversation"
@@ -35,7 +34,9 @@ def for_end_user(value: Shown) -> Shown:
         return cast(Shown, {**value, "turns": [for_end_user(turn) for turn in value["turns"]]})
     if "events" in value:
         value = cast(Shown, {**value, "events": [for_end_user(event) for event in value["events"]]})
-    if value.get("result", "").startswith(_FAILED):
+    if "decisions" in value:  # The ids of staff are not for customers.
+        value = cast(Shown, {**value, "decisions": [{**verdict, "by": ""} for verdict in value["decisions"]]})
+    if value.get("result", "").startswith(FAILED_TOOL):
         return cast(Shown, {**value, "result": "error: the tool failed"})
     if value.get("result", "").startswith(
         "refused: "
@@ -67,7 +68,7 @@ def _words(error: Mapping[str, Any], *, is_open: bool) -> dict[str, Any]:
     )
     if (budget := str(details.get("budget"))).startswith("per_person."):
         message = f"your budget for {'this month' if 'per_month' in budget else 'today'} is used up"
-    if error["retryable"] or (code == BudgetExceeded.code and _renews(details)):
+    if error["retryable"] or code == Killed.code or (code == BudgetExceeded.code and _renews(details)):
         return {"message": message, "hint": "try again later"}
     return {
         "message": message,

@@ -11,7 +11,15 @@ from ..documents.passages import citations
 from ..errors import MAY_HAVE_ACTED, ErrorRecord
 from ..file import FILES_MAX, links_in
 from ..models.input.model_tools import cut
-from ..results.chat import ChatMessage, ConversationRow, Interrupt, TurnEvent, TurnOutcome, TurnView
+from ..results.chat import (
+    FAILED_TOOL,
+    ChatMessage,
+    ConversationRow,
+    Interrupt,
+    TurnEvent,
+    TurnOutcome,
+    TurnView,
+)
 from ..results.messages import WaitingMessage
 from ..runtime import codec
 from ..runtime.new_message import IN_BACKGROUND
@@ -31,7 +39,8 @@ AWAITED = {
     "doubt": "an operator to check whether an action took place",
 }
 IN_DOUBT = "This is being checked, since it may already have been carried out. Do not repeat the request."
-STOPPED_LATE = "This was stopped, but it may already have been carried out. Check that before you repeat it."
+# The notice of a turn that has acted lists this many calls, and cuts each call and each result to this many characters.
+CARRIED_OUT_MAX, CARRIED_OUT_CHARS_MAX = 20, 200
 ACTED_HINT = "this turn may have acted, so check what it has done before its message is repeated"
 
 
@@ -67,13 +76,48 @@ def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutc
         view["started_work"] = True
     if output.left_out:
         view["left_out"] = list(output.left_out)
-    if turn.state == CANCELLED and turn.effects:
-        view["notice"] = STOPPED_LATE
+    if (turn.state == CANCELLED and turn.effects) or (turn.error is not None and may_have_acted(turn)):
+        view["notice"] = _acted(turn, view)
     if turn.pauses:
         view["overtaken"] = True
     if turn.is_in_background:
         view["in_background"] = True
     return view
+
+
+def _acted(turn: Turn, view: TurnOutcome) -> str:
+    """Return the notice of a turn that may have acted and has no answer, and add its `carried_out` to `view`.
+
+    The notice has only what the person's own calls were given and have returned. It never quotes an error.
+    """
+    ending = "This was stopped" if turn.state == CANCELLED else "This could not be finished"
+    approved = {verdict.tool_call for verdict in turn.decisions if verdict.decision == "approved"}
+    events = turn.output.events if turn.effects else ()
+    results = {
+        e.id: e.text
+        for e in events
+        if e.kind == "tool_result" and not e.text.startswith((*FAILED_TOOL, "refused: "))
+    }
+    done = [
+        e for e in events if e.kind == "tool_call" and e.id in results and (e.is_effect or e.id in approved)
+    ]
+    if not done:
+        return f"{ending}, but it may already have been carried out. Check that before you repeat it."
+    calls = view["carried_out"] = [_in_a_line(f"{call.name} {call.text}") for call in done]
+    lines = [f"- {words}: {_in_a_line(results[call.id])}" for words, call in zip(calls, done, strict=True)]
+    lines[CARRIED_OUT_MAX:] = [f"- and {more} more"] if (more := len(lines[CARRIED_OUT_MAX:])) else []
+    return "\n".join(
+        (
+            f"{ending}, but these steps were done:",
+            *lines,
+            "Do not repeat them, and check before you ask for the rest.",
+        )
+    )
+
+
+def _in_a_line(text: str) -> str:
+    line = " ".join(text.split())
+    return line if len(line) <= CARRIED_OUT_CHARS_MAX else f"{line[: CARRIED_OUT_CHARS_MAX - 1]}…"
 
 
 def final_error(turn: Turn) -> ErrorRecord | None:
@@ -143,6 +187,7 @@ def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Interrupt]) -
         **outcome(turn, output, interrupts),
         "prompt": "" if turn.opened_by else turn.prompt,
         "at_s": turn.at,
+        "changed_at_s": turn.at,
         "text": text_of(output.events),
         "events": events,
         "decisions": [msgspec.structs.asdict(decision) for decision in turn.decisions],

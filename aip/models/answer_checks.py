@@ -89,17 +89,20 @@ def answer_error(answer: Answer, request: Request, limit: int) -> ModelFailed | 
         return failed
     if answer.refusal and not answer.tool_calls:
         return Declined(f"the model declined to answer: {answer.refusal[:300]}", refusal=answer.refusal)
+    written, bound = (answer.usage or {}).get("completion_tokens") or 0, f"the limit of {limit} output tokens"
+    if 0 < written < limit:
+        bound = (
+            f"a full context window or the endpoint's own limit (after {written} of {limit} output tokens)"
+        )
     if answer.finish == "length" and answer.tool_calls and not answer.tool_calls[-1].is_whole:
         name = answer.tool_calls[-1].name or "a tool"
-        return OutputLimitReached(f"the call of {name} was cut off at the limit of {limit} output tokens")
+        return OutputLimitReached(f"the call of {name} was cut off by {bound}")
     if answer.tool_calls and not answer.has_reason and _lacks_arguments(answer.tool_calls[-1], request):
         return broken_off(NO_REASON)
     if answer.text or answer.tool_calls:
         return None
     if answer.finish == "length":
-        return OutputLimitReached(
-            f"the limit of {limit} output tokens ended the answer before its first word"
-        )
+        return OutputLimitReached(f"{bound} ended the answer before its first word")
     if not answer.thought and (request.stop or request.messages[-1].get("role") == "tool"):
         # The answer began with a stop sequence, or the model has nothing to add to its tool results.
         return None

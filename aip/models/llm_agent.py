@@ -406,7 +406,9 @@ class LLMAgent(Agent):
             yield {"spent": spent.in_detail()}
             yield {"delta": structured_output.text_of(value)}
         elif answer["finish"] == "length":
-            ctx.log.warning("the answer was cut at the model's limit of output tokens")
+            ctx.log.warning(
+                "the answer was cut at the model's limit of output tokens, or by its full context window"
+            )
             value += CUT_MARK
             yield {"delta": CUT_MARK}
         # Endpoints need an answer's vendor-specific fields in later requests only if tools are used. So store them only in that

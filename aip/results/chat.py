@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any, Literal, NotRequired, Required, TypedDict
 
 RATINGS = ("good", "bad")
+# The prefixes that mark a failed tool's result in AIP, LangGraph and the Agents SDK.
+FAILED_TOOL = ("error: ", "Error: ", "Error executing tool", "An error occurred while running the tool")
 
 
 class ChatAgent(TypedDict):
@@ -52,9 +54,11 @@ class TurnOutcome(TypedDict):
     left_out: NotRequired[list[str]]
     in_background: NotRequired[bool]  # The turn awaits approval, and later messages are answered meanwhile.
     overtaken: NotRequired[bool]  # True if another turn continued while this turn awaited approval.
-    # A sentence that explains to the person what delays this turn: an earlier turn, an effect in doubt or a restore. Of a stopped
-    # turn, it says that the turn may have acted.
+    # A sentence that explains to the person what delays this turn: an earlier turn, an effect in doubt or a restore. Of a failed
+    # or stopped turn, it says what the turn has done, or that it may have acted.
     notice: NotRequired[str]
+    # The calls with effects that a failed or stopped turn has completed, each as the tool's name with its arguments.
+    carried_out: NotRequired[list[str]]
     started_work: NotRequired[bool]  # True if the turn has sent a message or set a timer, for example.
     unprompted: NotRequired[bool]  # True if the agent has opened this turn, whose `prompt` is then empty.
 
@@ -92,6 +96,9 @@ class TurnView(TurnOutcome):
     conversation: str
     prompt: str
     at_s: float
+    changed_at_s: (
+        float  # The time of the last change of `state`. It is `at_s` once the turn's message is deleted.
+    )
     text: str
     events: list[TurnEvent]
     decisions: list[dict[str, Any]]

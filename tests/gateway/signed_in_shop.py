@@ -56,11 +56,11 @@ class Support(aip.LLMAgent):
 
 
 def think(request):
-    """Call the tools for a prompt such as `order A1, cancel A2`, and echo any other."""
+    """Call the tools for a prompt such as `order A1, cancel A2`, and echo any other. Fail after a `doomed` order."""
     last = request["messages"][-1]
     text = last["content"] if isinstance(last["content"], str) else json.dumps(last["content"])
     if last["role"] == "tool":
-        return Say(f"Done: {text}")
+        return Status(400, message="a secret of the shop") if "doomed" in text else Say(f"Done: {text}")
     calls = [words.split() for words in text.splitlines()[-1].split(", ")]
     if calls[0][0] in ("order", "cancel", "refund", "wrap"):
         return Say("One moment.", tuple((name, {"id": id}) for name, id in calls))

@@ -68,7 +68,7 @@ def responded(answer, approved=True, **approval):
     return answer
 
 
-def test_text_and_calls_come_as_a_ui_message_stream(page):
+def test_text_and_calls_come_as_a_ui_message_stream(page, monkeypatch):
     response = page.post(prompt("order A1"))
     assert response.headers["x-vercel-ai-ui-message-stream"] == "v1"
     assert response.text.endswith("data: [DONE]\n\n")
@@ -77,6 +77,9 @@ def test_text_and_calls_come_as_a_ui_message_stream(page):
     assert kinds_of(chunks) == ["start", *step, *calls, "finish-step", *step, "finish-step", "finish"]
     assert text_of(chunks) == "One moment.Done: A1 has left"
     assert page.messages()[1]["id"] == chunks[0]["messageId"]
+    # A page may have loaded its messages just before the turn ended.
+    assert text_of(events_in(page.browser.get(f"{URL}/c1/stream", headers=page.headers))) == text_of(chunks)
+    monkeypatch.setattr("aip.protocols.front_ends.ai_sdk.RESUMED_WITHIN_S", 0.0)
     assert page.browser.get(f"{URL}/c1/stream", headers=page.headers).status_code == 204
 
 
@@ -118,10 +121,114 @@ def test_a_user_decides_her_own_approval_for_the_stored_arguments(page, approved
     assert paid == ["A1"] * approved
 
 
-def test_a_decision_is_never_taken_from_the_history(page):
+@pytest.mark.parametrize("approved", [True, False])
+def test_a_decision_counts_in_an_earlier_message_and_a_contrary_one_changes_nothing(page, approved):
+    page.say("cancel A1")
+    page.say("Hi")
+    shown = page.messages()
+    responded(shown[1], approved)
+    outcome = "A1 is cancelled" if approved else "refused: a person denied this"
+    assert text_of(page.say("Thanks", *shown)).startswith(f"Done: {outcome}Answer ")
+    chunks = page.go_on(responded(shown[1], not approved))
+    assert [chunk["approved"] for chunk in chunks if "approved" in chunk] == [approved]
+    assert page.messages()[1]["parts"][2]["state"] == ("output-available" if approved else "output-denied")
+    assert paid == ["A1"] * approved
+
+
+def test_an_outcome_reaches_a_page_that_has_talked_on(page, platform):
+    page.say("refund late")
+    page.say("Hi")
+    shown = page.messages()
+    decide(platform, page)
+    assert text_of(events_in(page.post(*shown, messageId=shown[-1]["id"]))) == "Done: late is refunded"
+
+
+def decide(platform, page):
+    (asked,) = platform.as_user(page.name, app="shop").chat.conversation("c1")["turns"][0]["interrupts"]
+    platform.as_user("boss", app="shop", role="approver").decide_approval(asked["id"])
+
+
+def test_a_turn_that_has_acted_and_failed_says_what_was_done_and_names_nobody(page, platform):
+    page.say("order A1, refund doomed")
+    answer = page.messages()[-1]
+    decide(platform, page)
+    told = (
+        'This could not be finished, but these steps were done:\n- refund {"id":"doomed"}: doomed is refunded\n'
+        "Do not repeat them, and check before you ask for the rest."
+    )
+    assert text_of(page.go_on(answer)) == page.messages()[-1]["parts"][-1]["text"] == told
+    stored = page.browser.get("/aip/v1/chat/conversations/c1", headers=page.headers)
+    assert stored.json()["messages"][-1]["notice"] == told
+    assert "boss" not in stored.text
+    assert "secret" not in stored.text
+
+
+def test_a_client_of_openais_api_is_told_what_was_done_but_no_result(page, platform):
+    def say(text):
+        messages.append({"role": "user", "content": text})
+        body = {"model": AGENT, "messages": messages}
+        answer = page.browser.post("/aip/openai/v1/chat/completions", json=body, headers=page.headers)
+        messages.append(answer.json()["choices"][0]["message"])
+        return messages[-1]["content"]
+
+    messages, chat = [], platform.as_user(page.name, app="shop").chat
+    say("cancel doomed")
+    conversation = chat.conversations()[0]["conversation"]
+    (asked,) = chat.conversation(conversation)["turns"][0]["interrupts"]
+    chat.resume(conversation, [{"id": asked["id"], "approve": True}])
+    assert '[Done before that: cancel {"id":"doomed"}.]' in (told := say("Hi"))
+    assert "is cancelled" not in told
+
+
+def run_ag_ui(page, messages, text, resume=()):
+    """Send a message, and add the run's messages to `messages`. Return its new text and its interrupts."""
+    messages.append({"id": uuid.uuid4().hex, "role": "user", "content": text})
+    body = {"threadId": "c1", "runId": uuid.uuid4().hex, "messages": messages, "resume": resume}
+    events = events_in(page.browser.post(f"/aip/ag-ui/{AGENT}", json=body, headers=page.headers))
+    for event in events:
+        if event["type"] == "TEXT_MESSAGE_START":
+            messages.append({"id": event["messageId"], "role": "assistant", "content": ""})
+        elif event["type"] == "TEXT_MESSAGE_CONTENT":
+            messages[-1]["content"] += event["delta"]
+        elif event["type"] == "TOOL_CALL_START":
+            function = {"name": event["toolCallName"], "arguments": ""}
+            messages[-1]["toolCalls"] = [{"id": event["toolCallId"], "function": function}]
+        elif event["type"] == "TOOL_CALL_ARGS":
+            function["arguments"] += event["delta"]
+        elif event["type"] == "TOOL_CALL_RESULT":
+            messages.append(
+                {"id": event["messageId"], **{k: event[k] for k in ("role", "toolCallId", "content")}}
+            )
+    said = "".join(event["delta"] for event in events if event["type"] == "TEXT_MESSAGE_CONTENT")
+    return said, events[-1]["outcome"].get("interrupts", [])
+
+
+def test_ag_ui_takes_decisions_in_any_order_and_only_once(page):
+    run_ag_ui(page, messages := [], "cancel A1")
+    _, interrupts = run_ag_ui(page, messages, "cancel A2")
+    resume = [
+        {"interruptId": asked["id"], "status": "resolved", "payload": True} for asked in interrupts[::-1]
+    ]
+    said, interrupts = run_ag_ui(page, messages, "Hi", resume)
+    assert (said.count("is cancelled"), interrupts) == (2, [])
+    assert run_ag_ui(page, messages, "Bye", [entry | {"payload": False} for entry in resume])[0].startswith(
+        "Answer "
+    )
+    assert sorted(paid) == ["A1", "A2"]
+
+
+@pytest.mark.parametrize("resumes", [True, False])
+def test_ag_ui_reports_once_that_an_earlier_turn_has_acted_and_failed(page, platform, resumes):
+    _, (asked,) = run_ag_ui(page, messages := [], "refund doomed")
+    decide(platform, page)
+    said, _ = run_ag_ui(page, messages, "Hi", [{"interruptId": asked["id"], "status": "resolved"}] * resumes)
+    assert "doomed is refunded" in said
+    assert run_ag_ui(page, messages, "Bye")[0] == "Answer 3 to Bye"
+
+
+def test_a_response_counts_only_for_the_request_that_it_names(page):
     page.say("cancel A1")
     first = responded(page.messages()[-1])
-    page.say("Hello", first)
     assert "tool-approval-request" in kinds_of(page.go_on(responded(page.messages()[1], id="approval-1")))
     assert page.post(responded(page.messages()[1], "yes"), messageId=first["id"]).status_code == 400
     assert not paid
@@ -138,7 +245,7 @@ def test_an_approval_of_staff_is_only_a_notice(page, platform):
     (asked,) = platform.as_user(page.name, app="shop").chat.conversation("c1")["turns"][0]["interrupts"]
     answer = page.messages()[-1]
     for id in (asked["id"], approval_id(asked)):
-        assert kinds_of(page.go_on(responded(answer, id=id))) == ["start", "finish"]
+        assert text_of(page.go_on(responded(answer, id=id))) == ""
     assert not paid
     platform.as_user("boss", app="shop", role="approver").decide_approval(asked["id"])
     assert text_of(page.go_on(answer)) == "Done: A1 is refunded"
@@ -198,7 +305,8 @@ END = {"type": "end", "state": "done", "answer": "", "error": None, "interrupts"
 
 
 def chunks_of(*events, held=()):
-    answer = Answer({"turn": "m-1"}, "m-1", held=[{"text": "", "toolCallId": ""} | part for part in held])
+    answer = Answer("m-1", held := [{"text": "", "toolCallId": ""} | part for part in held])
+    answer.begin({"turn": "m-1", "decisions": []}, held)
     return [chunk for event in events for chunk in answer.take(event)]
 
 

@@ -1,12 +1,18 @@
 """Real clients from npm against the mounted routes: Vercel's `useChat`, and one that is generated from the OpenAPI document."""
 
+import os
 import shutil
 import subprocess
 import threading
 from pathlib import Path
+from typing import Annotated
 
 import pytest
+from fastapi import Body
 from signed_in_shop import gates, paid, running, served, site
+
+GUIDE = Path(__file__).parents[2] / "docs/guides/front-ends.md"
+SEEDS = int(os.environ.get("CHAT_SEEDS", "8"))
 
 pytestmark = [
     pytest.mark.nightly,
@@ -35,16 +41,26 @@ def shop():
     with running() as platform:
         web, staff = site(platform), platform.as_user("boss", app="shop", role="approver")
         gates["held"] = threading.Event()
+        web.post("/hold")(gates["held"].clear)
+        web.post("/paid")(lambda: paid)
         web.post("/release")(gates["held"].set)
         web.post("/approve")(lambda: [staff.decide_approval(row["id"]) for row in staff.approvals()])
+
+        @web.post("/decide")
+        def decide(order: Annotated[str, Body()], approve: Annotated[bool, Body()]) -> None:
+            (row,) = (row for row in staff.approvals() if row["arguments"] == {"id": order})
+            staff.decide_approval(row["id"], approve)
+
         with served(web) as url:
             yield url
 
 
-def test_use_chat_works_unchanged(run, shop):
+def test_use_chat_works_unchanged_and_catches_up_with_generated_orders_of_events(run, shop):
     paid.clear()
-    run(f"node use_chat.mjs {shop}")
-    assert sorted(paid) == [f"yes{number}" for number in range(1, 7)]
+    run(f"node use_chat.mjs {shop} {GUIDE} {SEEDS}")
+    assert sorted(id for id in paid if id.startswith(("yes", "no"))) == [
+        f"yes{number}" for number in range(1, 7)
+    ]
 
 
 def test_a_generated_client_passes_the_type_checker_and_chats(run, shop):

@@ -167,7 +167,9 @@ async def _ai_sdk(chat: CallersChat, request: Request) -> ASGIApp:
     if wanted == "messages":
         return json_response(await ai_sdk.messages(chat, agent, id))
     reply = await (
-        ai_sdk.open_reply(chat, agent, id) if rest else ai_sdk.begin(chat, agent, await request.body())
+        ai_sdk.resumed(chat, agent, id, time.time())
+        if rest
+        else ai_sdk.begin(chat, agent, await request.body())
     )
     if reply is None:
         return Response(status_code=204)

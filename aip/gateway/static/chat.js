@@ -186,6 +186,12 @@ export function chatPage(app) {
 
   const withdraw = ({turn}) => app.perform(() => change('/stop', {turn}))
 
+  /** Put a turn's prompt into the message box, before any text that the user has typed. */
+  function again({prompt}) {
+    if (!open.draft.startsWith(prompt)) type(open, [prompt, open.draft].filter(Boolean).join('\n'))
+    focusBox()
+  }
+
   const rename = () => app.ask({
     title: 'Rename the conversation', button: 'Rename', fields: [{name: 'title', label: 'Title', value: open.found.title, required: true}],
     act: ({title}) => change('', {title}, 'PATCH'),
@@ -261,7 +267,7 @@ export function chatPage(app) {
       open.last = Math.min(open.last * 2, MORE_MAX)
       open.reading.now()
     }
-    const may = {resume, withdraw, rate, shown, toggle: app.may('viewer') && toggle}
+    const may = {resume, withdraw, again, rate, shown, toggle: app.may('viewer') && toggle}
     return html`<div class="log" id="log" role="log" tabindex="0" aria-label="Messages" aria-busy=${turns().some(isAtWork)}><div>
       ${found?.turn_count > found?.turns.length && open.last < MORE_MAX ? html`<button class="quiet" @click=${earlier}>Earlier messages</button>` : nothing}
       ${turns().length ? html`<ol>${turns().map(turn => turnView(app, turn, may))}</ol>` : welcome()}</div></div>`

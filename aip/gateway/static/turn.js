@@ -23,7 +23,7 @@ export const isInForeground = turn => isOpen(turn) && !turn.in_background
 export function apply(turn, event) {
   const last = turn.events.at(-1)
   if (event.type === 'end') {
-    Object.assign(turn, {state: event.state, answer: event.answer, usage: event.usage, error: event.error, left_out: event.left_out})
+    Object.assign(turn, {state: event.state, answer: event.answer, usage: event.usage, error: event.error, left_out: event.left_out, notice: event.notice})
   } else if (event.type === 'retry') turn.retry = event.error
   else if (event.type === 'reset') turn.events = []
   else if (['text', 'tool_call', 'tool_result'].includes(event.type)) {
@@ -110,10 +110,11 @@ function interrupt(app, wait, resume) {
 /**
  * Render a turn. `shown` is the open transcript, as `{turn, transcript}`.
  * `toggle` opens or closes a turn's transcript. Without `toggle`, the turn has no Transcript button.
+ * `again` offers a failed turn's prompt once more. A turn that may have acted has a notice instead.
  */
-export function turnView(app, turn, {resume, withdraw, rate, shown, toggle}) {
+export function turnView(app, turn, {resume, withdraw, again, rate, shown, toggle}) {
   const error = turn.state !== 'cancelled' && !isOpen(turn) && turn.error
-  const status = turn.retry ? `Trying again: ${turn.retry.message}` : turn.notice ?? TOLD[turn.state]
+  const status = turn.retry ? `Trying again: ${turn.retry.message}` : (isOpen(turn) && turn.notice) || TOLD[turn.state]
   const isShown = shown?.turn === turn.turn
   return html`<li class="turn">${turn.unprompted ? html`<p class="dim">The agent writes by itself</p>` : html`<h2 class="sr">You</h2>`}${prompt(withoutFiles(turn.prompt))}${files(app, turn.prompt, {kind: 'own'})}
     <h2 class="sr">The agent</h2>
@@ -123,8 +124,10 @@ export function turnView(app, turn, {resume, withdraw, rate, shown, toggle}) {
     ${(turn.left_out ?? []).map(sentence => html`<p class="left-out" role="note"><b>Left out</b> ${text(sentence)}</p>`)}
     ${isOpen(turn) && !isAtWork(turn) ? turn.interrupts.map(wait => interrupt(app, wait, resume)) : nothing}
     ${error ? html`<p class="failure"><b>${text(error.message)}</b> ${text(error.hint)}</p>` : nothing}
+    ${!isOpen(turn) && turn.notice ? html`<p class="left-out" role="note">${turn.notice.split('\n').map((line, at) => html`${at ? html`<br>` : nothing}${text(line)}`)}</p>` : nothing}
     <p class="facts dim">${isAtWork(turn) ? icon('running') : nothing}<span>${joined([status, !isOpen(turn) && moment(turn.at_s), ...cost(turn.usage)])}</span>
       ${turn.in_background ? html`<button class="quiet" @click=${() => withdraw(turn)}>Withdraw</button>` : nothing}
+      ${error && !turn.notice && turn.prompt ? html`<button class="quiet" @click=${() => again(turn)}>Ask again</button>` : nothing}
       ${turn.turn.startsWith('m-') && !isOpen(turn) ? Object.entries(RATINGS).map(([rating, label]) =>
         html`<button class="quiet" aria-pressed=${turn.rating === rating} @click=${() => rate(turn, rating)}>${label}</button>`) : nothing}
       ${toggle && turn.turn.startsWith('m-') && !isAtWork(turn)

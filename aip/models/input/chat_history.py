@@ -21,7 +21,9 @@ from ...errors import InvalidPayload
 History = list[dict[str, Any]]
 
 # This notice is appended to the answer's text, because only the text reaches every client, calling agent and later turn.
-CUT_MARK = "\n\n[The answer is cut off here: the model has reached its limit of output tokens.]"
+CUT_MARK = (
+    "\n\n[The answer is cut off here: the model's context window is full, or its output limit is reached.]"
+)
 # This notice ends the prompt of a turn that an agent has opened.
 NOT_OF_USER = (
     "\n\n[This comes from a timer or background work. The user has not seen it, and gets only your answer.]"

@@ -21,13 +21,14 @@ import re
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from datetime import UTC, datetime
+from itertools import dropwhile
 from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
 from ...errors import AIPError, UsageError
-from .ag_ui_messages import Messages, call_id, place_of, result_id, turn_named
+from .ag_ui_messages import NOTICE, Messages, call_id, place_of, result_id, turn_named
 from .attachments import note_of, texts_with_files, without_note
 from .host import (
     IN_DOUBT,
@@ -41,12 +42,13 @@ from .host import (
     conversation_id,
     digest,
     error_in,
+    has_failed,
     history_of,
     in_words,
     parsed,
+    recent,
     text_in,
     turns_by_answer,
-    turns_from,
 )
 
 VERSION = "1.0"
@@ -130,7 +132,9 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     if not is_asking:
         named += [turn_named(msg.id) for msg in dialog[-1:]]
     place = next(filter(None, named), None)
-    turns = list(await turns_from(host, agent, *place)) if place else []
+    stored = (await recent(host, agent, place[0]))["turns"] if place else []
+    # The entries of `resume` may come in any order, so the earliest turn that any of them names is the first.
+    turns = list(dropwhile(lambda turn: (turn["conversation"], turn["turn"]) not in named, stored))
     seen = {name[1] for message in dialog if (name := turn_named(message.id))}
     if place and given.resume and any(turn.get("overtaken") for turn in turns):
         # The conversation continued while a turn awaited approval. Stream only the turns that are being resumed and the turns
@@ -158,7 +162,9 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
         passed = seen & {turn["turn"] for turn in turns if turn.get("in_background") or turn.get("overtaken")}
         if not any(turn["prompt"] == last["content"] and turn["turn"] not in passed for turn in turns):
             turn = await _send(host, agent, given, dialog, history, last["content"])
-            turns = turns or await _awaited(host, agent, turn["conversation"], dialog)
+            ids = {resumed["turn"] for resumed in turns}
+            awaited = await _awaited(host, agent, turn["conversation"], dialog)
+            turns = [*(late for late in awaited if late["turn"] not in ids), *turns]
             turns = [t for t in turns if t["conversation"] == turn["conversation"]] + [turn]
     if not turns:
         raise UsageError("the run has no turn to continue", hint="end `messages` with a user's message")
@@ -168,7 +174,7 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
 async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Message]) -> list[Json]:
     """Return the turns that the client believes to be awaiting approval.
 
-    In the client's messages (`said`), such a turn has a tool call without a result.
+    In the client's messages (`said`), such a turn has a tool call without a result, and no notice of its end.
     """
     answered = {call for message in said if isinstance(call := getattr(message, "toolCallId", None), str)}
     ids = {
@@ -177,11 +183,15 @@ async def _awaited(host: Host, agent: str, conversation: str, said: Sequence[Mes
         if (name := turn_named(message.id))
         and any(call.id not in answered for call in message.tool_calls or ())
     }
+    ids -= {name[1] for message in said if message.id.endswith(NOTICE) and (name := turn_named(message.id))}
     return [
         turn
         for turn in (await turns_by_answer(host, agent, conversation) if ids else ())
         if turn["turn"] in ids
-        and (turn.get("in_background") or (turn["decisions"] and turn["state"] in (*OPEN, "done")))
+        and (
+            turn.get("in_background")
+            or (turn["decisions"] and (turn["state"] != "cancelled" or "notice" in turn))
+        )
     ]
 
 
@@ -207,7 +217,7 @@ def _history(said: Sequence[Message]) -> list[dict[str, str]]:
     for msg in reversed(said):
         named = turn_named(msg.id)
         answering = None if msg.role == "user" else answering or named
-        if not answering or named in (None, answering):
+        if (not answering or named in (None, answering)) and not (named and msg.id.endswith(NOTICE)):
             entries.append((msg.role, without_note(msg.text) if msg.role == "assistant" else msg.text))
     return history_of(reversed(entries))
 
@@ -288,6 +298,9 @@ async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGen
                 if note := event["type"] == "end" and note_of(event):
                     for update in messages.take({"type": "text", "text": f"\n\n{note}"}):
                         yield update
+                if notice := event["type"] == "end" and _last_words(event, is_last=turn is turns[-1]):
+                    for update in messages.take({"type": "notice", "text": notice}):
+                        yield update
                 for update in messages.take(event):
                     yield update
         if event.get("left_out"):
@@ -301,7 +314,7 @@ async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGen
         interrupts |= {interrupt["id"]: interrupt for interrupt in pending}
         if not event.get("in_background"):
             break
-    if event["state"] not in (*OPEN, "done", "cancelled"):
+    if has_failed(event):
         raise error_in(event)
     finished: dict[str, Any] = {"type": "RUN_FINISHED", **ids, "outcome": {"type": "success"}}
     if interrupts:
@@ -314,6 +327,13 @@ async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGen
         names = {"inputTokens": "input_tokens", "outputTokens": "output_tokens", "totalTokens": "tokens"}
         finished["usage"] = [{theirs: sum(u[ours] for u in usages) for theirs, ours in names.items()}]
     yield finished
+
+
+def _last_words(end: Json, *, is_last: bool) -> str:
+    """Return what the user is told of a turn without an answer. Only the last turn's error is the error of the run."""
+    if end["state"] in OPEN:
+        return ""
+    return str(end.get("notice") or (in_words(error_in(end)) if has_failed(end) and not is_last else ""))
 
 
 def run_error(error: AIPError) -> Json:

@@ -15,6 +15,7 @@ from typing import Any
 
 from .host import Json, as_text
 
+NOTICE = "/notice"  # The id of the message that reports on a turn without an answer ends so.
 _NAMED = re.compile(r"([A-Za-z0-9_.:-]{1,128})/(m-[0-9a-z]{1,40})/.+")
 
 
@@ -57,7 +58,10 @@ class Messages:
     def take(self, event: Json) -> Iterator[Json]:
         match event["type"]:
             case "text" if event["text"]:
-                yield from self._text(event["text"])
+                yield from self._text(self._assistant(self._has_calls), event["text"])
+            case "notice":
+                yield from self._close()
+                yield from self._text(place_of(self._turn) + NOTICE, event["text"])
             case "tool_call":
                 yield from self._call(event)
             case "tool_result":
@@ -76,9 +80,8 @@ class Messages:
         self._read.setdefault(id, 0)
         return id
 
-    def _text(self, text: str) -> Iterator[Json]:
-        id = self._assistant(self._has_calls)
-        start = self._read[id]
+    def _text(self, id: str, text: str) -> Iterator[Json]:
+        start = self._read.setdefault(id, 0)
         overlap = self._text_of(id)[start : start + len(text)]
         if not text.startswith(overlap):
             overlap = ""

@@ -5,13 +5,18 @@ each request, but AIP's own record of the conversation is what counts. So a clie
 tool's result, nor a decision.
 
     the request                                     what it does
-    `messageId` names an answer                     continues that turn, and decides the approvals to which the user has responded
+    `messageId` names an answer                     continues that turn
     a user's message after the agent's question     answers that question
     a regenerated or an edited message              starts a turn on a branch, after the answer that precedes the message
     any other message of the user                   adds a turn
 
-A response to an approval counts only if that very request still waits, and if the user may decide it. Everything else that the
-client says of an approval is ignored, its arguments included.
+Every request is also compared with the stored turns, since an approval may wait while the user talks on:
+
+  - A response to an approval counts in whichever message it stands, if that very request still waits and the user may decide it.
+    Everything else that the client says of an approval is ignored, its arguments included.
+  - If the page shows a turn as it was before a wait, the stream brings the rest of that turn before the request's own.
+
+A request to resume has no messages. It gets each turn again that may have changed since the page was loaded.
 
 A client that hangs up may come back for the stream, so its turn goes on until the user's next message.
 """
@@ -19,14 +24,25 @@ A client that hangs up may come back for the stream, so its turn goes on until t
 from __future__ import annotations
 
 import secrets
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import aclosing, suppress
 from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import BaseModel, Field, StrictBool
 
 from ...errors import NotFound, UsageError
-from .ai_sdk_parts import Answer, approval_id, notice_in, parts_of
+from .ai_sdk_parts import (
+    UNFINISHED,
+    Answer,
+    approval_id,
+    is_at_work,
+    notice_in,
+    parts_of,
+    stored_events,
+    turn_in,
+    with_error_as_notice,
+)
 from .attachments import texts_with_files
 from .host import (
     MESSAGES_MAX,
@@ -38,6 +54,7 @@ from .host import (
     conversation_id,
     digest,
     error_in,
+    has_failed,
     history_of,
     parsed,
     recent,
@@ -45,6 +62,8 @@ from .host import (
 )
 
 HEADERS = [(b"x-vercel-ai-ui-message-stream", b"v1")]
+# A page resumes within this time after it has loaded its messages. A turn that has ended in between is sent again.
+RESUMED_WITHIN_S = 60.0
 
 Id = Annotated[str, Field(min_length=1, max_length=1_000)]
 
@@ -84,10 +103,12 @@ class ChatRequest(BaseModel):
 
 
 class Reply(NamedTuple):
-    """A turn to stream, and the client's message that it fills."""
+    """The turns to stream, in their order, each with the client's message that it fills."""
 
-    turn: Json
-    answer: Answer
+    turn: Json  # The turn that the client waits for. Only its failure is an error of the stream.
+    fillings: Sequence[tuple[Json, Answer]]
+    shown: Mapping[str, Sequence[Json]]  # The parts that the page has of each turn, by the turn's id.
+    is_live: bool = True  # False if `turn` is sent only as it is stored, with any error as a notice.
 
 
 async def begin(host: Host, agent: str, body: bytes) -> Reply:
@@ -95,21 +116,20 @@ async def begin(host: Host, agent: str, body: bytes) -> Reply:
     given = parsed(ChatRequest, body)
     last, conversation = given.messages[-1], conversation_id(given.id)
     is_branch = given.trigger == "regenerate-message" or given.message_id == last.id
-    turns = (await recent(host, agent, conversation))["turns"]
     answers = [message for message in given.messages if message.role == "assistant"]
+    turns = await _decide(host, agent, conversation, answers)
     named = next((message for message in answers if message.id == given.message_id), None)
     if named or last.role == "assistant":
-        return await _continue(host, turns, named or last, answers)
+        return _continued(turns, named or last, answers)
     if last.role != "user":
         raise UsageError("the last message is a system message", hint="end `messages` with a user's message")
     (text,) = await texts_with_files(host, [[p for p in last.parts if p.type in ("text", "file")]], True)
-    shown = {notice_in(part) for message in answers[-1:] for part in message.held}
+    shown = {notice_in(part) for message in (answers[-1:] if is_branch else answers) for part in message.held}
     for turn in turns:
         for asked in turn["interrupts"]:
             if asked["kind"] == "question" and asked["id"] in shown:
                 await answer_question(host, turn, asked, text)
-                id = f"{turn['turn']}/{digest(last.id)[:8]}"
-                return Reply(turn, Answer(turn, id, earlier=_parts_in(answers, turn)))
+                return _reply(turn, Answer(f"{turn['turn']}/{digest(last.id)[:8]}"), turns, answers)
     history: list[dict[str, str]] = []
     if is_branch:
         turns = (await recent(host, agent, conversation, last=MESSAGES_MAX))["turns"]
@@ -129,7 +149,53 @@ async def begin(host: Host, agent: str, body: bytes) -> Reply:
         run=secrets.token_hex(16) if is_branch else "",
     )
     await _give_way(host, [turn for turn in turns if turn["turn"] != sent["turn"]])
-    return Reply(sent, Answer(sent, sent["turn"]))
+    return _reply(sent, Answer(sent["turn"]), turns, answers)
+
+
+async def _decide(host: Host, agent: str, conversation: str, answers: Sequence[Message]) -> Sequence[Json]:
+    """Turn the responses in `answers` into decisions, and return the conversation's turns as they are afterwards."""
+    given = [p.approval for m in answers for p in m.parts if p.state == "approval-responded" and p.approval]
+    # If the page has both responses to one request, the denial comes last, and counts.
+    responses = {r.id: r for r in sorted(given, key=lambda r: not r.approved) if r.approved is not None}
+    turns: Sequence[Json] = (await recent(host, agent, conversation))["turns"]
+    decisions = [
+        {"id": asked["id"], "approve": response.approved, "comment": response.reason or ""}
+        for turn in turns
+        for asked in turn["interrupts"]
+        if asked["kind"] == "approval" and asked["mine"] and (response := responses.get(approval_id(asked)))
+    ]
+    for decision in sorted(decisions, key=lambda decision: bool(decision["approve"])):
+        # Another tab or person may have decided meanwhile. The stream shows that decision, or asks again.
+        with suppress(UsageError, NotFound):
+            await host.resume(conversation, [decision])
+    return (await recent(host, agent, conversation))["turns"] if decisions else turns
+
+
+def _reply(turn: Json, answer: Answer, turns: Sequence[Json], answers: Sequence[Message]) -> Reply:
+    """Return a reply that fills `answer` with the outcomes that the page still lacks of `turns`, and then with `turn`."""
+    shown = _parts_by_turn(answers)
+    held = {message.turn for message in answers} - {turn["turn"]}
+    late = [other for other in turns if other["turn"] in held and _is_awaited(other, shown[other["turn"]])]
+    return Reply(turn, [(each, answer) for each in (*late, turn)], shown)
+
+
+def _parts_by_turn(answers: Sequence[Message]) -> defaultdict[str, list[Json]]:
+    shown = defaultdict[str, list[Json]](list)
+    for message in answers:
+        for part in message.held:
+            shown[turn_in(part) or message.turn].append(part)
+    return shown
+
+
+def _is_awaited(turn: Json, shown: Sequence[Json]) -> bool:
+    """Return whether a page that has the parts `shown` is owed the rest of a turn. It is not owed a mere stopped text."""
+    if turn["decisions"] or any(map(notice_in, shown)):
+        return True
+    results = sum(event["type"] == "tool_result" for event in turn["events"])
+    finished = {
+        part["toolCallId"] for part in shown if part["toolCallId"] and part["state"] not in UNFINISHED
+    }
+    return not is_at_work(turn) and bool(turn["interrupts"] or turn.get("notice") or len(finished) < results)
 
 
 async def hang_up(host: Host, agent: str, turn: Json) -> None:
@@ -143,16 +209,8 @@ async def hang_up(host: Host, agent: str, turn: Json) -> None:
 async def _give_way(host: Host, earlier: Sequence[Json]) -> None:
     """Stop the turns that are still answering an earlier message, unless they have a reader. Approved work goes on."""
     for turn in earlier:
-        if _is_at_work(turn) and turn["prompt"] and not turn["decisions"]:
+        if is_at_work(turn) and turn["prompt"] and not turn["decisions"]:
             await host.leave(turn["conversation"], turn["turn"], stops=True)
-
-
-def _is_at_work(turn: Json) -> bool:
-    return turn["state"] in ("accepted", "working")
-
-
-def _parts_in(answers: Sequence[Message], turn: Json) -> list[Json]:
-    return [part for message in answers if message.turn == turn["turn"] for part in message.held]
 
 
 def _history(
@@ -166,61 +224,65 @@ def _history(
     return history_of(said for t in turns[:end] for said in (("user", t["prompt"]), ("assistant", t["text"])))
 
 
-async def _continue(host: Host, turns: Sequence[Json], message: Message, answers: Sequence[Message]) -> Reply:
-    turn = next((turn for turn in turns if turn["turn"] == message.turn), None)
-    if turn is None:
+def _continued(turns: Sequence[Json], message: Message, answers: Sequence[Message]) -> Reply:
+    place = next((place for place, turn in enumerate(turns) if turn["turn"] == message.turn), None)
+    if place is None:
         raise NotFound(
             f"the message {message.id[:80]!r} is not a recent answer in this chat", hint="send a new message"
         )
-    responses = {
-        part.approval.id: part.approval
-        for part in message.parts
-        if part.state == "approval-responded" and part.approval and part.approval.approved is not None
-    }
-    decided = {
-        asked["id"]: response
-        for asked in turn["interrupts"]
-        if asked["kind"] == "approval" and asked["mine"] and (response := responses.get(approval_id(asked)))
-    }
-    if decided:
-        decisions = [
-            {"id": id, "approve": r.approved, "comment": r.reason or ""} for id, r in decided.items()
-        ]
-        await host.resume(turn["conversation"], decisions)
-    earlier = _parts_in(answers[: answers.index(message)], turn)
-    taken = {response.id: bool(response.approved) for response in decided.values()}
-    return Reply(turn, Answer(turn, message.id, earlier, message.held, taken))
+    turn, trial = turns[place], Answer("", message.held)
+    trial.begin(turn, _parts_by_turn(answers)[message.turn])
+    has_news = is_at_work(turn) or any(chunk for event in stored_events(turn) for chunk in trial.take(event))
+    # The outcome of a later turn would stand above its prompt, so it waits for the next request. But `sendMessage()` names
+    # an earlier message for as long as that holds a response, and must then bring the outcome too.
+    others = turns[:place] if has_news and message is not answers[-1] else turns
+    reply = _reply(turn, Answer(message.id, message.held), others, answers)
+    return reply._replace(is_live=not has_failed(turn))  # An old error must not end every later request.
 
 
-async def open_reply(host: Host, agent: str, chat: str) -> Reply | None:
-    """Return the chat's newest turn that has not ended, to be streamed from its beginning. A turn at work comes first."""
-    turns = [t for t in (await recent(host, agent, conversation_id(chat)))["turns"] if t["state"] in OPEN]
-    turn = max(reversed(turns), key=_is_at_work, default=None)
-    return None if turn is None else Reply(turn, Answer(turn, turn["turn"]))
+async def resumed(host: Host, agent: str, chat: str, now_s: float) -> Reply | None:
+    """Return the turns that may have changed since a page was loaded, each for its own message. Those at work come last."""
+    turns = (await recent(host, agent, conversation_id(chat)))["turns"]
+    changing = [t for t in turns if t["state"] in OPEN or t["changed_at_s"] > now_s - RESUMED_WITHIN_S]
+    if not changing:
+        return None
+    # A message that is replaced loses the late outcomes of other turns, so those turns are sent too.
+    first = next(place for place, turn in enumerate(turns) if turn in changing or turn["decisions"])
+    turns = sorted(turns[first:], key=lambda turn: (is_at_work(turn), turn["state"] == "accepted"))
+    return Reply(turns[-1], [(turn, Answer(turn["turn"])) for turn in turns], {}, is_at_work(turns[-1]))
 
 
 async def chunks(host: Host, reply: Reply) -> AsyncGenerator[Json]:
-    """Yield the chunks of a UI message stream. Raise the turn's error if it has failed."""
-    yield {"type": "start", "messageId": reply.answer.id}
-    async with aclosing(host.events(reply.turn["conversation"], reply.turn["turn"])) as events:
-        async for event in events:
-            for chunk in reply.answer.take(event):
+    """Yield the chunks of a UI message stream. Raise the error of the turn that the client waits for, if that fails."""
+    started: Answer | None = None
+    ending: Json = {"state": "done"}
+    for turn, answer in reply.fillings:
+        if answer is not started:
+            yield {"type": "start", "messageId": (started := answer).id}
+        answer.begin(turn, reply.shown.get(turn["turn"], ()))
+        is_own = turn is reply.turn and reply.is_live
+        if not is_own and not is_at_work(turn):
+            for chunk in (chunk for event in stored_events(turn) for chunk in answer.take(event)):
                 yield chunk
-    if event["state"] not in (*OPEN, "done", "cancelled"):
-        raise error_in(event)
-    yield {"type": "abort" if event["state"] == "cancelled" else "finish"}
+            continue
+        async with aclosing(host.events(turn["conversation"], turn["turn"])) as events:
+            async for event in events:
+                for chunk in answer.take(event if is_own else with_error_as_notice(event)):
+                    yield chunk
+        ending = event if is_own else ending
+    if has_failed(ending):
+        raise error_in(ending)
+    yield {"type": "abort" if ending["state"] == "cancelled" else "finish"}
 
 
 async def messages(host: Host, agent: str, chat: str) -> list[Json]:
-    """Return the chat's recent turns as the `messages` with which `useChat` starts.
-
-    The answer of a turn at work is left out, since the client resumes its stream.
-    """
+    """Return the chat's recent turns as the `messages` with which `useChat` starts. A turn at work has its answer so far."""
     found: list[Json] = []
     for turn in (await recent(host, agent, conversation_id(chat)))["turns"]:
         if turn["prompt"]:
             parts = [{"type": "text", "text": turn["prompt"]}]
             found.append({"id": f"{turn['turn']}/prompt", "role": "user", "parts": parts})
-        if not _is_at_work(turn):
-            found.append({"id": turn["turn"], "role": "assistant", "parts": parts_of(turn)})
+        found.append(
+            {"id": turn["turn"], "role": "assistant", "parts": parts_of(turn) or [{"type": "step-start"}]}
+        )
     return found

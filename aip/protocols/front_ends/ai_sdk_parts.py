@@ -1,10 +1,13 @@
-"""Converts a turn's events to the chunks of a UI message stream of Vercel's AI SDK. Does no I/O.
+"""Converts the events of turns to the chunks of a UI message stream of Vercel's AI SDK. Does no I/O.
 
-A turn is always read from its first event, and only what the client's message lacks is sent. A *notice* is a text of AIP, such as
-that staff must approve. It is an ordinary text part, so that every page shows it, and its `providerMetadata` tells it apart.
+A turn is always read from its first event, and only what the page lacks is sent. The stream of a `POST` can change only one
+message, so that message also takes the late outcomes of other turns. Each part names its turn, by which later requests find it
+again: a tool part in its id, and a text in its `providerMetadata`, together with its position in the turn's text.
 
-The client sends a response to an approval by itself once all calls of the message's last step have a result or a response
-(`lastAssistantMessageIsCompleteWithApprovalResponses`), and sends it again for as long as that holds. So an approval gets a tool
+A *notice* is a text of AIP, such as that staff must approve. It is an ordinary text part, so that every page shows it.
+
+With `lastAssistantMessageIsCompleteWithApprovalResponses`, the client sends a response to an approval once all calls of the
+message's last step have a result or a response, and sends it again for as long as that holds. So an approval gets a tool
 part in a step of its own if another call is unfinished, and no stream leaves a response in the last step. An approval also gets
 its own part if it is not for the very call that the model made, since the user must see what she approves.
 """
@@ -14,7 +17,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from types import MappingProxyType
 from typing import Any
 
 import msgspec
@@ -28,14 +30,16 @@ from .host import (
     as_text,
     digest,
     error_in,
+    has_failed,
     in_words,
     question_in_words,
     repeated_in_words,
 )
 
-APPROVAL = "approval-"  # The prefix of the ids of approvals, and of the tool parts that show nothing else.
+APPROVAL = "approval-"  # The prefix of the ids of approvals. A tool part that shows nothing else has such an id at its end.
 # The states of a tool part that has no result yet.
 UNFINISHED = ("input-streaming", "input-available", "approval-requested", "approval-responded")
+NO_RESULT = "error: the call has ended without a result"
 
 
 def approval_id(asked: Json) -> str:
@@ -43,35 +47,47 @@ def approval_id(asked: Json) -> str:
     return APPROVAL + digest(asked["id"], asked["tool_call"], asked["expires_at_s"])
 
 
+def _marks_in(part: Json) -> Json:
+    return dict(part.get("providerMetadata", {}).get("aip", {}))
+
+
 def notice_in(part: Json) -> str:
     """Return the subject of a notice, or "" for any other part."""
-    return str(part.get("providerMetadata", {}).get("aip", {}).get("notice", ""))
+    return str(_marks_in(part).get("notice", ""))
+
+
+def turn_in(part: Json) -> str:
+    """Return the id of the turn that a part names, or "" if it names none."""
+    turn, dot, _ = part["toolCallId"].partition(".")
+    return str(turn if dot else _marks_in(part).get("turn", ""))
 
 
 class Answer:
-    """The client's message `id`, which shows a turn."""
+    """The client's message `id`, into which a stream writes."""
 
-    def __init__(
-        self,
-        turn: Json,
-        id: str,
-        earlier: Sequence[Json] = (),
-        held: Sequence[Json] = (),
-        decided: Mapping[str, bool] = MappingProxyType({}),
-    ) -> None:
-        """`held` has the parts that the message has already, and `earlier` those of the turn's earlier messages.
-
-        `decided` has the responses that this request has turned into decisions, by the approval's id.
-        """
-        self.id, self._turn, self._decided = id, turn["turn"], decided
-        had = [*earlier, *held]
-        self._had_text = "".join(p["text"] for p in had if p["type"] == "text" and not notice_in(p))
-        self._had_calls = {p["toolCallId"]: p["state"] for p in had if p["toolCallId"]}
-        self._unfinished = {p["toolCallId"]: p for p in held if p["toolCallId"] and p["state"] in UNFINISHED}
+    def __init__(self, id: str, held: Sequence[Json] = ()) -> None:
+        """`held` has the parts that the message has already."""
+        self.id = id
+        self._held = {p["toolCallId"]: p for p in held if p["toolCallId"] and p["state"] in UNFINISHED}
         self._step = set[str]()  # The calls in the message's last step.
         for part in held:
             self._step = set() if part["type"] == "step-start" else self._step | {part["toolCallId"]}
-        self._last_words = held[-1]["text"] if held else ""
+
+    def begin(self, turn: Json, shown: Sequence[Json] = ()) -> None:
+        """Start to read a turn, of which the page has the parts `shown`, in this message or in others."""
+        self._turn, self._decisions = turn["turn"], turn["decisions"]
+        self._had_texts, self._chars, end = list[tuple[int, str]](), 0, 0
+        for part in shown:
+            if part["type"] == "text" and not notice_in(part):
+                start = at if isinstance(at := _marks_in(part).get("at"), int) else end
+                self._had_texts.append((start, part["text"]))
+                end = start + len(part["text"])
+        self._had_texts.sort()
+        self._had_notices = {part["text"] for part in shown if notice_in(part)}
+        self._had_calls = {part["toolCallId"] for part in shown}
+        self._finished = {part["toolCallId"] for part in shown if part["state"] not in UNFINISHED}
+        self._asked = {p.get("approval", {}).get("id") for p in shown if p["state"] == "approval-requested"}
+        self._unfinished = {id: part for id, part in self._held.items() if id in self._had_calls}
         self._calls, self._counts = dict[str, Json](), Counter[str]()
         self._is_in_step = self._is_in_text = self._has_steps = self._has_text = False
 
@@ -87,8 +103,9 @@ class Answer:
             case "tool_result":
                 yield from self._result(self._id_of(event["id"]), event["result"])
             case "reset":  # The protocol cannot take back more than a step.
-                self._had_text, self._had_calls, self._counts = "", {}, Counter()
                 yield from self._fail_calls()
+                self._had_texts, self._had_calls, self._finished, self._had_notices = [], set(), set(), set()
+                self._chars, self._calls, self._counts = 0, {}, Counter()
                 yield from self._notice("reset", "The answer begins again.")
             case "end":
                 yield from self._end(event)
@@ -108,28 +125,35 @@ class Answer:
         if self._has_steps:
             yield {"type": "finish-step"}
 
+    def _start_text(self, id: str, **marks: object) -> Json:
+        return {"type": "text-start", "id": id, "providerMetadata": {"aip": {"turn": self._turn, **marks}}}
+
     def _end_text(self) -> Iterator[Json]:
         if self._is_in_text:
             self._is_in_text = False
             yield {"type": "text-end", "id": "text"}
 
     def _text(self, text: str) -> Iterator[Json]:
-        self._has_text, known = True, self._had_text[: len(text)]
-        known = known if text.startswith(known) else ""
-        self._had_text = self._had_text[len(known) :] if known == text else ""
-        if delta := text[len(known) :]:
+        self._has_text = True
+        for start, had in self._had_texts:
+            at = self._chars - start
+            if at >= 0 and text.startswith(known := had[at : at + len(text)]):
+                text, self._chars = text[len(known) :], self._chars + len(known)
+        if text:
             yield from self._begin_step()
             if not self._is_in_text:
                 self._is_in_text = True
-                yield {"type": "text-start", "id": "text"}
-            yield {"type": "text-delta", "id": "text", "delta": delta}
+                yield self._start_text("text", at=self._chars)
+            self._had_texts, self._chars = [], self._chars + len(text)
+            yield {"type": "text-delta", "id": "text", "delta": text}
 
     def _notice(self, subject: str, words: str) -> Iterator[Json]:
-        if words == self._last_words and not self._has_steps:
+        states = (self._unfinished.get(id, {}).get("state") for id in self._step)
+        if words in self._had_notices and not self._has_steps and "approval-responded" not in states:
             return
         self._is_in_step = False
         yield from self._begin_step()
-        yield {"type": "text-start", "id": "notice", "providerMetadata": {"aip": {"notice": subject}}}
+        yield self._start_text("notice", notice=subject)
         yield {"type": "text-delta", "id": "notice", "delta": words}
         yield {"type": "text-end", "id": "notice"}
 
@@ -142,45 +166,68 @@ class Answer:
         call = {"toolCallId": id, "toolName": name, "input": arguments, "providerExecuted": True}
         yield {"type": "tool-input-available", **call}
 
+    def _verdicts(self, id: str) -> list[bool]:
+        """Return whether each decision on the call of a tool part has approved it, oldest first."""
+        call = id.partition(f".{APPROVAL}")[0]
+        return [d["decision"] == "approved" for d in self._decisions if self._id_of(d["tool_call"]) == call]
+
     def _result(self, id: str, result: str) -> Iterator[Json]:
         if id not in self._unfinished:
-            if id not in self._calls or self._had_calls.get(id) not in UNFINISHED:
+            if id not in self._calls or id in self._finished:
                 return
-            # The call is in an earlier message, which a stream cannot change.
+            # The call is in another message, which this stream cannot change.
             yield from self._call(id, self._calls[id]["name"], self._calls[id]["arguments"])
         yield from self._end_text()
+        self._finished.add(id)
         self._is_in_step, approval = False, self._unfinished.pop(id).get("approval", {})
-        if self._decided.get(approval.get("id")) is False:
+        is_error = result.startswith(("error: ", "refused: "))
+        is_denied = is_error and self._verdicts(id)[-1:] == [False]
+        if is_denied and not approval:  # The client's schema demands an approval in each denied part.
+            approval = {"id": APPROVAL + digest(id)}
+            yield {"type": "tool-approval-request", "approvalId": approval["id"], "toolCallId": id}
+        if approval and approval.get("approved") is not (not is_denied):  # It was decided elsewhere.
+            yield {"type": "tool-approval-response", "approvalId": approval["id"], "approved": not is_denied}
+        if is_denied:
             yield {"type": "tool-output-denied", "toolCallId": id}
-        elif result.startswith(("error: ", "refused: ")):
+        elif is_error:
             yield {"type": "tool-output-error", "toolCallId": id, "errorText": result}
         else:
             yield {"type": "tool-output-available", "toolCallId": id, "output": _value_of(result)}
 
     def _fail_calls(self) -> Iterator[Json]:
-        for id in list(self._unfinished):
-            yield from self._result(id, "error: the call has ended without a result")
+        for id in {**self._unfinished, **self._calls}:
+            yield from self._result(id, NO_RESULT)
 
     def _end(self, end: Json) -> Iterator[Json]:
         own = [asked for asked in end["interrupts"] if asked["id"].startswith(f"{self._turn}/")]
         mine = {approval_id(asked): asked for asked in own if asked["kind"] == "approval" and asked["mine"]}
-        for id in [id for id in self._unfinished if id.startswith(APPROVAL) and id not in mine]:
-            yield from self._result(id, "approved" if id in self._decided else "error: this no longer waits")
+        for id in [id for id in self._unfinished if APPROVAL in id and id.rpartition(".")[2] not in mine]:
+            is_approved = set(self._verdicts(id)) == {True}
+            yield from self._result(id, "approved" if is_approved else "error: this no longer waits")
         if end["state"] not in OPEN:
             yield from self._fail_calls()
         if end["answer"] is not None and not self._has_text:
             yield from self._text(as_text(end["answer"]))
         for subject, words in _notices(end, [asked for asked in own if not asked["mine"]]):
             yield from self._notice(subject, words)
-        calls = {self._call_of(asked): id for id, asked in mine.items()}
-        is_in_place = len(calls) == len(mine) and calls.keys() == self._step & self._unfinished.keys()
+        # A second request for the same approval would wipe out a response that the user gives during this stream.
+        yield from self._requests({id: asked for id, asked in mine.items() if id not in self._asked})
+        yield from self._end_step()
+
+    def _requests(self, mine: Mapping[str, Json]) -> Iterator[Json]:
+        calls = {self._call_of(asked) for asked in mine.values()}
+        is_in_place = len(calls) == len(mine) and calls == self._step & self._unfinished.keys()
         self._is_in_step = False
         for id, asked in mine.items():
-            if not is_in_place and id not in self._unfinished:
-                yield from self._call(id, asked["capability"] or "approval", asked["arguments"])
-            request = {"approvalId": id, "toolCallId": self._call_of(asked) if is_in_place else id}
-            yield {"type": "tool-approval-request", **request, "reason": asked["question"]}
-        yield from self._end_step()
+            part = self._call_of(asked) if is_in_place else f"{self._id_of(asked['tool_call'])}.{id}"
+            if part not in self._unfinished:
+                yield from self._call(part, asked["capability"] or "approval", asked["arguments"])
+            yield {
+                "type": "tool-approval-request",
+                "approvalId": id,
+                "toolCallId": part,
+                "reason": asked["question"],
+            }
 
     def _call_of(self, asked: Json) -> str:
         """Return the id of the model's call if that is exactly what an approval is for, or else ""."""
@@ -213,13 +260,26 @@ def _value_of(result: str) -> Any:
     return result
 
 
+def with_error_as_notice(event: Json) -> Json:
+    """Return an event. The end of a failed turn that has no notice gets its error as one."""
+    is_mute = event["type"] == "end" and has_failed(event) and not event.get("notice")
+    return {**event, "notice": in_words(error_in(event))} if is_mute else event
+
+
+def stored_events(turn: Json) -> list[Json]:
+    """Return the events of a turn so far. A turn at work has no `end` yet."""
+    return [*turn["events"], *([] if is_at_work(turn) else [with_error_as_notice({**turn, "type": "end"})])]
+
+
+def is_at_work(turn: Json) -> bool:
+    return turn["state"] in ("accepted", "working")
+
+
 def parts_of(turn: Json) -> list[Json]:
-    """Return the parts that a client makes of a turn's whole stream. The error of a failed turn is a notice."""
-    end = {**turn, "type": "end"}
-    if turn["state"] not in (*OPEN, "done", "cancelled"):
-        end["notice"] = in_words(error_in(turn))
-    answer, parts, calls = Answer(turn, ""), list[dict[str, Any]](), dict[str, dict[str, Any]]()
-    for chunk in (chunk for event in (*turn["events"], end) for chunk in answer.take(event)):
+    """Return the parts that a client makes of a turn's stream so far."""
+    answer, parts, calls = Answer(""), list[dict[str, Any]](), dict[str, dict[str, Any]]()
+    answer.begin(turn)
+    for chunk in (chunk for event in stored_events(turn) for chunk in answer.take(event)):
         fields = {name: value for name, value in chunk.items() if name not in ("type", "id", "toolName")}
         match chunk["type"]:
             case "start-step":
@@ -232,8 +292,12 @@ def parts_of(turn: Json) -> list[Json]:
                 parts.append({"type": f"tool-{chunk['toolName']}", "state": "input-available", **fields})
                 calls[chunk["toolCallId"]] = parts[-1]
             case "tool-approval-request":
-                approval = {"id": chunk["approvalId"], "requestReason": chunk["reason"]}
+                approval = {"id": chunk["approvalId"]} | (
+                    {"requestReason": chunk["reason"]} if "reason" in chunk else {}
+                )
                 calls[chunk["toolCallId"]] |= {"state": "approval-requested", "approval": approval}
-            case "tool-output-available" | "tool-output-error" as kind:
+            case "tool-approval-response":  # It follows its request at once.
+                approval["approved"] = chunk["approved"]
+            case "tool-output-available" | "tool-output-error" | "tool-output-denied" as kind:
                 calls[chunk["toolCallId"]] |= {"state": kind.removeprefix("tool-"), **fields}
     return [*parts]

@@ -41,6 +41,7 @@ from .host import (
     Json,
     answer_question,
     approval_in_words,
+    carried_out_in_words,
     digest,
     error_in,
     history_of,
@@ -162,11 +163,12 @@ class Reply:
             if turn is self.turns[-1]:
                 self.has_failed = True
                 error = error_in(event)
-                # `note` warns if the turn repeated an effect. Append it to the error, since a failed non-streamed response
-                # contains nothing but the error.
-                error.message = f"{error.message} {note}".rstrip()
+                # A failed response that is not streamed has nothing but the error, so that says what the turn has done.
+                error.message = " ".join(filter(None, (error.message, carried_out_in_words(event), note)))
                 raise error
             yield f"The earlier request has ended without an answer: {in_words(error_in(event))}"
+            yield None
+            yield carried_out_in_words(event)
             yield None
         if waiting:
             yield self._last_paragraphs(waiting, unread, shown_chars)

@@ -135,6 +135,10 @@ def as_text(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
+def has_failed(end: Json) -> bool:
+    return end["state"] not in (*OPEN, "done", "cancelled")
+
+
 def error_in(end: Json) -> AIPError:
     """Return the error of a turn that ended without an answer."""
     if end["error"] is None:
@@ -155,6 +159,11 @@ def question_in_words(asked: Json) -> str:
     if asked["schema"] and asked["schema"].get("type") != "string":
         return f"{asked['question']}\n\nThe answer has to fit this JSON Schema: {as_text(asked['schema'])}"
     return str(asked["question"])
+
+
+def carried_out_in_words(end: Json) -> str:
+    """Name what a turn without an answer has done, for a client that is never shown the results of tools."""
+    return f"[Done before that: {'; '.join(end['carried_out'])}.]" if end.get("carried_out") else ""
 
 
 def repeated_in_words(end: Json) -> str:

@@ -1,29 +1,41 @@
 // The shop's page. Its chat uses the routes that `aip.routes` serves under /aip, with the shop's own token.
-const CHAT = "/aip/v1/chat", AGENT = "webshop.support", AGAIN_MS = 2000;
+//
+// A browser has six connections to a site for all its tabs. So the page streams only the turn that is at work, and while
+// turns wait for staff, it reads the conversation again every few seconds.
+const CHAT = "/aip/v1/chat", AGENT = "webshop.support", AGAIN_MS = 2000, PAGE = 20, NEW = "new";
 const ENDED = ["done", "failed", "refused", "cancelled", "expired"];
 const byId = (id) => document.getElementById(id);
-const item = (textContent, className = "") => Object.assign(document.createElement("li"), { textContent, className });
+const element = (tag, properties, ...children) => {
+  const made = Object.assign(document.createElement(tag), properties);
+  made.append(...children);
+  return made;
+};
+const isOpen = ({ state }) => !ENDED.includes(state);
+const isAtWork = ({ state, notice }) => ["accepted", "working"].includes(state) && !notice;
+const chosen = () => (location.hash === `#${NEW}` ? "" : location.hash.slice(1)); // The address names the conversation.
 
-let conversation = "", messages = [], loading = Promise.resolve();
+let conversations = [], listed = PAGE, shown = { messages: [], turns: [] }, last = PAGE;
+let loading = Promise.resolve(), timer, isAway = false;
 let draft = {}; // The last message that was not confirmed, with its idempotency key.
-const streamed = new Map(); // The text so far of each turn that the page follows.
+let stream = null; // The turn that the page follows, with its text so far.
 
-async function request(method, path, body, headers = {}) {
+async function request(method, path, body, headers = {}, signal = null) {
   const isJson = body && !(body instanceof FormData);
   if (localStorage.token) headers.authorization = `Bearer ${localStorage.token}`;
   if (isJson) headers["content-type"] = "application/json";
-  const response = await fetch(path, { method, headers, body: isJson ? JSON.stringify(body) : body });
+  const response = await fetch(path, { method, headers, signal, body: isJson ? JSON.stringify(body) : body });
   if (response.ok) return response;
   if (response.status === 401 && localStorage.token) signOut();
   const { detail } = await response.json().catch(() => ({}));
-  throw new Error(response.status < 500 && typeof detail === "string" ? detail : "Support is away for a moment.");
+  const words = response.status < 500 && typeof detail === "string" ? detail : "Support is away for a moment.";
+  throw new Error(words, { cause: response.status });
 }
 
 const json = async (...what) => (await request(...what)).json();
 
 // EventSource cannot send a token, so the page reads the Server-Sent Events itself. Each has one line of JSON.
-async function* events(path) {
-  const reader = (await request("GET", path)).body.pipeThrough(new TextDecoderStream()).getReader();
+async function* events(path, signal) {
+  const reader = (await request("GET", path, null, {}, signal)).body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = "", part; !(part = await reader.read()).done; ) {
     const lines = (rest + part.value).split("\n");
     rest = lines.pop();
@@ -31,49 +43,97 @@ async function* events(path) {
   }
 }
 
-// With `wait`, the stream stays open while staff decide, so their answer appears by itself.
-async function follow(turn) {
-  streamed.set(turn, "");
+async function follow(conversation, turn) {
+  const own = (stream = { turn, text: "", reading: new AbortController() });
+  let hasEnded = false;
   try {
-    for await (const event of events(`${CHAT}/conversations/${conversation}/turns/${turn}/events?wait=true`)) {
-      if (event.type === "text") streamed.set(turn, streamed.get(turn) + event.text);
-      else if (event.type === "reset") streamed.set(turn, "");
-      else if (event.type !== "tool_call") await load();
+    for await (const event of events(`${CHAT}/conversations/${conversation}/turns/${turn}/events`, own.reading.signal)) {
+      if (event.type === "text") own.text += event.text;
+      else if (event.type === "reset") own.text = "";
+      else if (event.type === "tool_result") load();
+      hasEnded = event.type === "end";
       draw();
-      if (event.type === "end") return;
     }
   } catch {
     // The next load follows the turn again, or shows why it cannot.
   }
-  streamed.delete(turn);
-  setTimeout(load, AGAIN_MS);
+  own.isClosed = true;
+  if (hasEnded) load();
+}
+
+function answer({ turn, text, interrupts, notice, ...message }) {
+  const { events, error, prompt } = shown.turns.find((other) => other.turn === turn);
+  const said = (isAtWork(message) && stream?.turn === turn && stream.text) || text;
+  const waits = interrupts.map((wait) => `Our staff will look at this ${wait.capability}.`);
+  const lines = [said, ...waits, notice].filter(Boolean);
+  // The model may take long to answer, but the customer need not wait to learn that she is paid.
+  const refunds = events.filter(({ name, result }) => name === "refund" && result?.startsWith("refunded"));
+  if (isOpen(message) && !lines.length) lines.push(...refunds.map(({ result }) => `We have ${result}.`), "…");
+  // A turn that may have acted has a notice, and is not offered again.
+  if (isOpen(message) || message.state === "done" || notice) return [lines.join("\n")];
+  lines.push(error ? `Sorry, ${error.message}. ` : "This was stopped. ");
+  return [lines.join("\n"), element("button", { value: prompt }, "Ask again")];
+}
+
+// A list that has not changed keeps its nodes, and so the focus and the selection.
+function fill(id, items) {
+  const list = byId(id);
+  for (const [at, item] of items.entries()) {
+    if (!list.children[at]) list.append(item);
+    else if (!list.children[at].isEqualNode(item)) list.children[at].replaceWith(item);
+  }
+  while (list.children.length > items.length) list.lastChild.remove();
 }
 
 function draw() {
-  byId("messages").replaceChildren(...messages.map(({ role, text, turn, state, interrupts, notice }) => {
-    if (role === "user") return item(text, role);
-    const waits = interrupts.map((wait) => `Our staff will look at this ${wait.capability}.`);
-    const hasEnded = ENDED.includes(state);
-    const lines = [(!hasEnded && streamed.get(turn)) || text, ...waits, notice].filter(Boolean);
-    return item(lines.join("\n") || (hasEnded ? "Support could not answer this." : "…"), role);
-  }));
+  fill("conversations", conversations.map((row) => element("li", {},
+    element("a", { href: `#${row.conversation}`, ariaCurrent: String(row.conversation === chosen()) }, row.title),
+    isOpen(row) ? " (waits)" : "")));
+  fill("messages", shown.messages.map((message) =>
+    element("li", { className: message.role }, ...(message.role === "user" ? [message.text] : answer(message)))));
+  byId("older").hidden = conversations.length < listed;
+  byId("earlier").hidden = !(shown.turn_count > shown.turns.length);
 }
 
-// Loads run one after the other, so that an older answer never replaces a newer one.
-const load = () => (loading = loading.then(async () => {
+async function read() {
   const account = await json("GET", "/account");
   [byId("login").hidden, byId("shop").hidden, byId("console").hidden] = [true, false, !account.is_staff];
   byId("name").textContent = account.name;
-  byId("orders").replaceChildren(...(account.orders.length ? account.orders : ["None yet."]).map((order) => item(order)));
-  conversation ||= (await json("GET", `${CHAT}/conversations?limit=1`))[0]?.conversation ?? "";
-  if (conversation) ({ messages } = await json("GET", `${CHAT}/conversations/${conversation}`));
-  for (const { turn, state } of messages) if (!ENDED.includes(state) && !streamed.has(turn)) follow(turn);
-  byId("problem").textContent = "";
+  fill("orders", (account.orders.length ? account.orders : ["None yet."]).map((order) => element("li", {}, order)));
+  conversations = await json("GET", `${CHAT}/conversations?limit=${listed}`);
+  if (!location.hash) history.replaceState(null, "", `#${conversations[0]?.conversation ?? NEW}`);
+  const conversation = chosen();
+  shown = conversation ? await json("GET", `${CHAT}/conversations/${conversation}?last=${last}`) : { messages: [], turns: [] };
+  const turn = document.hidden ? null : (shown.turns.find(({ state }) => state === "working") ?? shown.turns.find(isAtWork));
+  if (stream?.turn !== turn?.turn || stream?.isClosed) {
+    stream?.reading.abort();
+    stream = null;
+    if (turn) follow(conversation, turn.turn);
+  }
   draw();
-}).catch((error) => {
-  show(error);
-  setTimeout(load, AGAIN_MS);
+}
+
+// Loads run one after the other, so that an older answer never replaces a newer one.
+const load = () => (loading = loading.then(read).then(() => {
+  if (isAway) byId("problem").textContent = "";
+  isAway = false;
+}, (error) => {
+  isAway = true;
+  if (error.cause === 404 && chosen()) location.replace("#"); // The conversation is deleted, or is another customer's.
+  else show(error);
+}).then(() => {
+  clearTimeout(timer);
+  if (!document.hidden && (isAway || [...conversations, ...shown.turns].some(isOpen))) timer = setTimeout(load, AGAIN_MS);
 }));
+
+async function send(text) {
+  // A message that is sent again after an error keeps its key, so it starts only one turn.
+  if (draft.text !== text) draft = { text, key: crypto.getRandomValues(new Uint32Array(4)).join("-") };
+  const body = { text, agent: AGENT, conversation: chosen() };
+  const { conversation } = await json("POST", `${CHAT}/turns`, body, { "idempotency-key": draft.key });
+  history.replaceState(null, "", `#${conversation}`);
+  draft = {};
+}
 
 function show(error) {
   byId("problem").textContent = error instanceof TypeError ? "The shop cannot be reached." : error.message;
@@ -86,6 +146,7 @@ function signOut() {
 
 const action = (perform) => (event) => {
   event.preventDefault();
+  byId("problem").textContent = "";
   perform(event.target).catch(show);
 };
 
@@ -94,17 +155,21 @@ byId("login").onsubmit = action(async (form) => {
   await load();
 });
 byId("chat").onsubmit = action(async (form) => {
-  const text = form.text.value;
-  // A message that is sent again after an error keeps its key, so it starts only one turn.
-  if (draft.text !== text) draft = { text, key: crypto.getRandomValues(new Uint32Array(4)).join("-") };
-  const body = { text, agent: AGENT, conversation };
-  ({ conversation } = await json("POST", `${CHAT}/turns`, body, { "idempotency-key": draft.key }));
-  draft = {};
+  await send(form.text.value);
   form.reset();
   await load();
 });
+byId("messages").onclick = action(async (target) => {
+  // The button stays disabled until the load, so a double click asks once.
+  if (target.tagName !== "BUTTON") return;
+  target.disabled = true;
+  await send(target.value).finally(load);
+});
+byId("older").onclick = () => ((listed *= 2), load());
+byId("earlier").onclick = () => ((last *= 2), load());
+onhashchange = document.onvisibilitychange = () => localStorage.token && load();
 byId("console").onclick = action(async () => location.assign(await json("POST", "/console-link")));
-byId("logout").onclick = signOut;
+byId("logout").onclick = action(() => request("POST", "/logout").finally(signOut)); // This ends the console's key too.
 byId("delete").onclick = action(async () => {
   if (confirm("Delete your account and all your chats?")) await request("DELETE", "/account").then(signOut);
 });
