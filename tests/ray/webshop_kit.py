@@ -69,6 +69,8 @@ class Words(BaseHTTPRequestHandler):
 
     def write(self, delta: dict, reason: str | None = None) -> None:
         chunk = {"model": "stand-in", "choices": [{"index": 0, "delta": delta, "finish_reason": reason}]}
+        if reason:  # Without a count, each answer costs its whole reservation.
+            chunk["usage"] = {"prompt_tokens": 100, "completion_tokens": 10}
         self.wfile.write(f"data: {json.dumps(chunk)}\n\n".encode())
 
     def log_message(self, *_: object) -> None:

@@ -181,7 +181,9 @@ class Answer:
         self._finished.add(id)
         self._is_in_step, approval = False, self._unfinished.pop(id).get("approval", {})
         is_error = result.startswith(("error: ", "refused: "))
-        is_denied = is_error and self._verdicts(id)[-1:] == [False]
+        # A decision that is made while the turn is being read is not among its `decisions` yet.
+        verdicts = self._verdicts(id) or [not (approval and result.startswith("refused: "))]
+        is_denied = not verdicts[-1] and (is_error or bool(approval))
         if is_denied and not approval:  # The client's schema demands an approval in each denied part.
             approval = {"id": APPROVAL + digest(id)}
             yield {"type": "tool-approval-request", "approvalId": approval["id"], "toolCallId": id}

@@ -61,7 +61,7 @@ async function follow(conversation, turn) {
   if (hasEnded) load();
 }
 
-function answer({ turn, text, interrupts, notice, ...message }) {
+function answer({ turn, text, interrupts, notice, ...message }, before) {
   const { events, error, prompt } = shown.turns.find((other) => other.turn === turn);
   const said = (isAtWork(message) && stream?.turn === turn && stream.text) || text;
   const waits = interrupts.map((wait) => `Our staff will look at this ${wait.capability}.`);
@@ -69,6 +69,7 @@ function answer({ turn, text, interrupts, notice, ...message }) {
   // The model may take long to answer, but the customer need not wait to learn that she is paid.
   const refunds = events.filter(({ name, result }) => name === "refund" && result?.startsWith("refunded"));
   if (isOpen(message) && !lines.length) lines.push(...refunds.map(({ result }) => `We have ${result}.`), "…");
+  if (prompt && before?.turn !== turn) lines.unshift(`About “${prompt}”:`); // A late answer follows newer messages.
   // A turn that may have acted has a notice, and is not offered again.
   if (isOpen(message) || message.state === "done" || notice) return [lines.join("\n")];
   lines.push(error ? `Sorry, ${error.message}. ` : "This was stopped. ");
@@ -89,8 +90,8 @@ function draw() {
   fill("conversations", conversations.map((row) => element("li", {},
     element("a", { href: `#${row.conversation}`, ariaCurrent: String(row.conversation === chosen()) }, row.title),
     isOpen(row) ? " (waits)" : "")));
-  fill("messages", shown.messages.map((message) =>
-    element("li", { className: message.role }, ...(message.role === "user" ? [message.text] : answer(message)))));
+  fill("messages", shown.messages.map((message, at) =>
+    element("li", { className: message.role }, ...(message.role === "user" ? [message.text] : answer(message, shown.messages[at - 1])))));
   byId("older").hidden = conversations.length < listed;
   byId("earlier").hidden = !(shown.turn_count > shown.turns.length);
 }
@@ -159,9 +160,9 @@ byId("chat").onsubmit = action(async (form) => {
   form.reset();
   await load();
 });
-byId("messages").onclick = action(async (target) => {
-  // The button stays disabled until the load, so a double click asks once.
-  if (target.tagName !== "BUTTON") return;
+// The second click of a double click is ignored.
+byId("messages").onclick = (event) => event.detail < 2 && event.target.tagName === "BUTTON" && askAgain(event);
+const askAgain = action(async (target) => {
   target.disabled = true;
   await send(target.value).finally(load);
 });
