@@ -33,10 +33,12 @@ def test_a_killed_turn_is_asked_again_and_one_that_has_paid_is_not(tmp_path):
             page.locator("#message"),
             *(page.get_by_role("button", name=name) for name in ("Send", "Ask again")),
         )
-        box.fill("cancel doomed")
+        box.fill("refund doomed")
         send.click()
-        page.get_by_role("button", name="Approve", exact=True).click()
-        expect(page.get_by_role("note")).to_contain_text("doomed is cancelled")
+        expect(page.get_by_role("log")).to_contain_text("May this be done?")
+        staff = platform.as_user("boss", app="shop", role="approver")
+        staff.decide_approval(staff.approvals()[0]["id"])
+        expect(page.get_by_role("note")).to_contain_text("doomed is refunded")
         expect(again).to_have_count(0)
 
         box.fill("stall")
