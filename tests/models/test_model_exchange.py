@@ -448,5 +448,5 @@ async def test_a_cut_answer_names_the_limit_that_has_cut_it(settings, own, said)
 
 async def test_an_answer_that_is_cut_below_its_limit_names_the_context_window() -> None:
     stage = Stage(answer("", output=7, finish="length"))
-    with pytest.raises(OutputLimitReached, match=r"a full context window .* 7 of 100 output tokens"):
-        await stage.exchange().chat(Request(ASKED.messages, max_output_tokens=100))
+    with pytest.raises(OutputLimitReached, match=r"a full context window .* 7 of 40 output tokens"):
+        await stage.exchange().chat(Request(ASKED.messages, max_output_tokens=40))
