@@ -256,6 +256,7 @@ CASES = {
     "run": lambda shop: case(has("plan", "ops-gate"), shop.run()),
     "files": lambda shop: case(lambda files: files == {}, shop.run()),
     "task": lambda shop: case(has("task", "gate"), shop.run(), "gate"),
+    "items": lambda shop: case(UsageError, shop.run(), "gate"),
     "cancel": lambda shop: case(state_of(shop, run := shop.run(), "cancelled"), run, "a test"),
     "pause": lambda shop: case(state_of(shop, run := shop.run(), "paused"), run),
     "resume": lambda shop: case(state_of(shop, run := shop.run("pause"), "held"), run),

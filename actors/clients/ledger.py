@@ -26,6 +26,7 @@ from aip.orchestration.budget import (
     Amounts,
     BudgetLease,
     BudgetLeases,
+    CountCost,
     LeaseGrant,
     LeaseRequest,
     LeaseReturn,
@@ -127,6 +128,10 @@ class PayerClient(Client):
         """
 
     @idempotent
+    async def count_costs(self, costs: list[CountCost], /) -> list[None]:
+        """Journal what the work for a run's tasks and items has cost."""
+
+    @idempotent
     async def decided_holds(self, account: str, holder: str) -> list[str]:
         """Long-poll briefly for the names of those budget reservations of the cell `holder` that no longer have to wait."""
 
@@ -213,6 +218,7 @@ class LedgerClient:
         # Keyed by account. The references are weak, so that unused entries disappear.
         self._requests: WeakValueDictionary[str, Batcher[Amounts | None, None]] = WeakValueDictionary()
         self._ledgers: WeakValueDictionary[str, _Holds] = WeakValueDictionary()
+        self._costs: WeakValueDictionary[str, Batcher[CountCost, None]] = WeakValueDictionary()  # By run.
         self._ahead: dict[str, asyncio.Task[None]] = {}  # Background lease renewals, by account.
         self._numbers = count(1)
         root = PlatformLedgerClient(peers)
@@ -313,6 +319,13 @@ class LedgerClient:
     def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
         used = Used(f"{self._holder}+{next(self._numbers)}", tenant, person, charge, run)
         self._counted = self._platform.changes.submit(used)
+
+    def count_for(self, attempt: str, cost: dict[str, int]) -> asyncio.Future[None]:
+        run, task, unit, _ = attempt.split("/")
+        if (costs := self._costs.get(run)) is None:
+            send = PayerClient(self._peers, run).count_costs
+            costs = self._costs[run] = Batcher(send, _no_size, lambda: self.gather_s)
+        return costs.submit(CountCost(task, int(unit), cost, self._holder, next(self._numbers)))
 
     async def flush(self, timeout_s: float) -> None:
         """Wait until the platform's ledger has received this cell's costs for the spending report, or until `timeout_s`."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from aip.errors import PlatformUnavailable
@@ -69,6 +69,7 @@ class RunClient(Client):
         all: bool = ...,
         fresh: bool = ...,
         keep: bool = ...,
+        items: Sequence[int] = ...,
         approve: bool = ...,
         comment: str = ...,
         answer: Any = ...,

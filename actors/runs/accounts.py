@@ -280,6 +280,15 @@ class RunAccounts:
             return ErrorRecord(SHARED, "", details={SHARED: self._plan_account(by_period=True)})
         return refusal
 
+    @handles(PayerClient.count_costs)
+    async def count_costs(self, costs: list[msg.CountCost], /) -> list[None]:
+        with self._driver.one_write():
+            for cost in costs:
+                _check_holder(cost.holder)
+                self._driver.record(cost)
+        await self._driver.written()
+        return [None] * len(costs)
+
     @handles(PayerClient.decided_holds)
     async def decided_holds(self, account: str, holder: str) -> list[str]:
         _check_holder(holder)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from math import inf
 from typing import Any
 
@@ -699,6 +699,7 @@ class ActiveRun:
         all: bool = False,
         fresh: bool = False,
         keep: bool = False,
+        items: Sequence[int] = (),
         approve: bool = True,
         comment: str = "",
         role: str = "",
@@ -708,6 +709,8 @@ class ActiveRun:
         if verb == "resume" and self.spec.serves:
             await self._orchestrator.service_paused(self.run, False)
         if verb == "retry":
+            if (order := self.kill_order()) is not None:  # The order would end the run again at once.
+                raise refusal(order)
             await self._family.warn_of_skipped_effect()
         has_messages = (
             verb == "cancel"
@@ -736,7 +739,7 @@ class ActiveRun:
             asked = awaited(self.machine.run).get(task)
             input = msg.Resolved(asked.digest if isinstance(asked, DoubtWait) else "", approve)
         elif verb == "retry":
-            input = msg.RetryFrom(task, by, only_failed=not all, fresh=fresh, keep=keep)
+            input = msg.RetryFrom(task, by, not all, fresh, keep, tuple(items))
         elif verb == "redo":
             input = msg.Redo(task, by)
         elif verb == "resume":
@@ -775,7 +778,12 @@ class ActiveRun:
             self._follow_restore()
         # Leave out `answer`: it may be personal, and the audit log is permanent.
         details = {"reason": reason, "budget": budget, "task": task, "all": all, "fresh": fresh}
-        details |= {"keep": keep, "approve": verb == "decide" and approve, "comment": comment}
+        details |= {
+            "items": len(items),
+            "keep": keep,
+            "approve": verb == "decide" and approve,
+            "comment": comment,
+        }
         detail = {"by": by, **{name: value for name, value in details.items() if value}}
         if step.refusals:
             error = step.refusals[0].error

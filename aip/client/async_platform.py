@@ -229,7 +229,7 @@ class AsyncPlatform(Operations, Awaiting):
 
 class _Requester:
     def __init__(self, platform: AsyncPlatform) -> None:
-        self.perform, self.pause = platform._perform, asyncio.sleep
+        self.perform, self.pause, self.blocking = platform._perform, asyncio.sleep, asyncio.to_thread
 
 
 def _awaited_operation(method: Any) -> Any:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     import typing_extensions
 
-    from ..results.runs import LogLine, RetryEffects, RunEvent, RunRow, RunView, TaskDetail
+    from ..results.runs import ItemPage, LogLine, RetryEffects, RunEvent, RunRow, RunView, TaskDetail
     from ..results.transcripts import TranscriptPage, TranscriptView
     from ..runtime.guard.question import Question
 
@@ -144,6 +144,18 @@ class TaskReader(RunReader, Protocol):
     def runs(self) -> list[RunRow]: ...
 
     def task(self, run_id: str, task: str, unit: int | None = None) -> TaskDetail: ...
+
+    def items(
+        self,
+        run_id: str,
+        task: str = "",
+        *,
+        state: str = "",
+        cause: str = "",
+        search: str = "",
+        start: int = 0,
+        limit: int = 100,
+    ) -> ItemPage: ...
 
 
 class TranscriptSource(Protocol):

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from ..orchestration.stored_runs.index import RunIndex
     from ..orchestration.stored_runs.listing import RunList
     from ..orchestration.stored_runs.transcript_reader import TranscriptReader
-    from ..results.runs import LogLine, RunEvent, RunRow, RunView, TaskDetail
+    from ..results.runs import ItemPage, LogLine, RunEvent, RunRow, RunView, TaskDetail
     from .connection import Connection
 
 LONG_POLL_S = 10.0
@@ -84,6 +84,22 @@ class StoredRuns(TaskReader):
 
         return stored_task(self._home, run_id, task, unit)
 
+    def items(
+        self,
+        run_id: str,
+        task: str = "",
+        *,
+        start: int = 0,
+        limit: int = 100,
+        state: str = "",
+        cause: str = "",
+        search: str = "",
+    ) -> ItemPage:
+        from ..orchestration.views.items import ItemFilter
+        from .stored_task import stored_items
+
+        return stored_items(self._home, run_id, task, ItemFilter(state, cause, search), start, limit)
+
     transcripts = forwarded(TranscriptSource.transcripts, "_transcripts")
     transcript = forwarded(TranscriptSource.transcript, "_transcripts")
 
@@ -103,6 +119,7 @@ class _Details(TypedDict, total=False):
     all: bool
     fresh: bool
     keep: bool
+    items: list[int]
     approve: bool
     comment: str
     answer: Any

@@ -5,12 +5,13 @@ It reads the run's journal and the audit log, so no running platform is needed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from aip.actors.records.made_effects import effects_of, is_keyless, read_journal
 from aip.actors.records.run_spec import read_spec
 
-from ..orchestration.machine.run_tasks import TaskRun
+from ..orchestration.machine.run_tasks import DONE, FAILED, TaskRun
+from ..orchestration.plan import Role
 from ..orchestration.views.task_detail import task_of
 from ..results.runs import MadeEffect, RetryEffects
 from ..storage.settings import Home
@@ -18,37 +19,52 @@ from ..storage.settings import Home
 LISTED_MAX = 1_000  # The maximum number of effects listed. `total` counts all of them.
 
 
-def retry_effects(home: Home, run_id: str, task: str, *, all: bool, fresh: bool) -> RetryEffects:
+def retry_effects(
+    home: Home, run_id: str, task: str, *, all: bool, fresh: bool, items: Sequence[int] = ()
+) -> RetryEffects:
     """Return the effects that a retry of `task` may repeat. Raises `NotFound` for an unknown run or task.
 
-    `all` and `fresh` are the options of `Platform.retry`.
+    `all`, `fresh` and `items` are the options of `Platform.retry`.
     """
     read_spec(home, run_id)  # This call raises `NotFound` for an unknown run.
     run, starts = read_journal(home, run_id)
     named = task_of(run, task)
-    only_failed = not all and run.retry_scope.can_keep_items(task)
-    again = {other.name for other in run.retry_scope.again_from(task)} - {
-        *(() if fresh else run.retry_scope.diverged_from(task))
-    }
+    run.retry_scope.check_selection(task, items)
+    only_failed = bool(items) or (not all and run.retry_scope.can_keep_items(task))
+    tasks = run.retry_scope.again_from(task)
+    again = {other.name for other in tasks} - {*(() if fresh else run.retry_scope.diverged_from(task))}
     # A task with its own idempotency key finds the same child run unless it was undone, so that child repeats nothing.
     keyed = (other for other in run.order if other.spec.plan and other.spec.idempotency_key)
     again -= {other.name for other in keyed if not run.retry_scope.is_undone(other)}
-    finished = set(named.finished_units() if only_failed else ())
+    finished = set(named.finished_units(items) if only_failed else ())
+    made = list(effects_of(home, run, [start for start in starts if start.task in again]))
     effects = [
         effect
-        for effect in effects_of(home, run, [start for start in starts if start.task in again])
+        for effect in made
         if not (effect["task"] == task and effect["unit"] in finished)
         and not run.retry_scope.is_unit_undone(run.tasks[effect["task"]], effect["unit"])
     ]
-    why_not_kept = run.retry_scope.why_not_continued(task, only_failed) or next(
+    why_not_kept = run.retry_scope.why_not_continued(task, only_failed, items) or next(
         _repeated_anyway(named, effects), ""
     )
-    return {
+    preview: RetryEffects = {
         "effects": effects[:LISTED_MAX],
         "total": len(effects),
         "why_not_kept": why_not_kept,
         "keeps_by_default": True,
+        "tasks": [other.name for other in tasks if other is named or other.spec.role is Role.WORK],
     }
+    if named.spec.for_each is not None and named.units is not None and named.votes is None:
+        phases = named.units.phases
+        running = [phase for unit, phase in enumerate(phases) if unit not in finished]
+        failed = {unit for unit in finished if phases[unit] == FAILED}
+        preview["left_out"] = sum(effect["task"] == task and effect["unit"] in failed for effect in made)
+        preview["items"] = {
+            "total": len(running),
+            "succeeded": running.count(DONE),
+            "never_ended": sum(phase < DONE for phase in running),
+        }
+    return preview
 
 
 def _repeated_anyway(task: TaskRun, effects: list[MadeEffect]) -> Iterator[str]:

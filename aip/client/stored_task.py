@@ -11,9 +11,10 @@ from pathlib import Path
 from aip.actors.records.run_spec import folder, read_spec
 
 from ..orchestration.stored_runs import has_begun
+from ..orchestration.views.items import ItemFilter, items_in
 from ..orchestration.views.stored_journal import journaled_drawing, journaled_task, journaled_values
 from ..orchestration.views.task_detail import Json, TaskValues
-from ..results.runs import TaskDetail
+from ..results.runs import ItemPage, TaskDetail
 from ..storage.settings import Home
 
 LINES_AROUND = 3  # The number of source lines shown before and after the line that raised an error.
@@ -27,14 +28,21 @@ def stored_task(home: Home, run: str, task: str, unit: int | None = None) -> Tas
     `unit` is the index of that item, by default the first that failed.
     """
     detail = journaled_task(_begun(home, run), home.artifacts, task, unit)
-    failed = (attempt["error"]["location"] for attempt in detail["attempts"] if attempt["error"])
-    location = next(filter(None, failed), "")
+    own = (attempt for attempt in detail["attempts"] if attempt["unit"] == detail["unit"])
+    failed = (attempt["error"]["location"] for attempt in own if attempt["error"])
+    error = detail.get("error")
+    location = error["details"].get("location", "") if error else next(filter(None, failed), "")
     return {**detail, "source": source_of(home, run, str(location))}
 
 
 def stored_values(home: Home, run: str, task: str, unit: int = 0) -> TaskValues:
     """Return the untruncated input and output of a task's item with the index `unit`. Raises `NotFound`."""
     return journaled_values(_begun(home, run), home.artifacts, task, unit)
+
+
+def stored_items(home: Home, run: str, task: str, wanted: ItemFilter, start: int, limit: int) -> ItemPage:
+    """Return a page of the items of a `for_each`. Raises `NotFound`."""
+    return items_in(_begun(home, run), home.artifacts).page(task, wanted, start, limit)
 
 
 def stored_drawing(home: Home, run: str) -> Json:

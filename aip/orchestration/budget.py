@@ -112,6 +112,17 @@ def positive(amounts: Amounts) -> dict[str, int]:
 
 
 @dataclass(frozen=True, slots=True)
+class CountCost:
+    """Work for a task's unit has had this cost. The cell `holder` sends its costs in the order of their `number`."""
+
+    task: str
+    unit: int
+    cost: dict[str, int]
+    holder: str
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
 class Reservation:
     """Budget set aside for the spender `holder`. `amounts` is the total reserved so far, `spent` the total reported as spent."""
 

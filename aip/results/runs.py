@@ -9,7 +9,11 @@ RunEvent = dict[str, Any]  # Has the keys `index`, `event` and `at_s`, plus the 
 
 
 class TaskView(TypedDict):
-    """A task as shown in its run's view. `items` counts the task's `for_each` items or its voters."""
+    """A task as shown in its run's view. `items` counts the task's `for_each` items or its voters.
+
+    `spent` is what the task has taken from a budget. `cost` has the `usd_micro` and `tokens` of its agents and their callees,
+    also without a budget, and over all retries.
+    """
 
     state: str
     generation: int
@@ -30,6 +34,8 @@ class TaskView(TypedDict):
     gate: NotRequired[dict[str, Any]]
     progress: NotRequired[dict[str, Any]]
     spent: NotRequired[dict[str, int]]
+    cost: NotRequired[dict[str, int]]
+    for_each: NotRequired[bool]
 
 
 class GateView(ApprovalDetails):
@@ -150,7 +156,10 @@ class AttemptView(TypedDict):
 
 
 class TaskDetail(TypedDict):
-    """A task's attempts, and the truncated input and output of one of its `for_each` items or voters (number `unit`)."""
+    """A task's attempts, and the truncated input and output of one of its `for_each` items or voters (number `unit`).
+
+    If a unit was asked for, the attempts are that unit's.
+    """
 
     task: str
     needs: list[str]
@@ -161,7 +170,62 @@ class TaskDetail(TypedDict):
     attempts: list[AttemptView]
     attempts_total: int
     files: list[dict[str, Any]]
+    error: NotRequired[ErrorView | None]  # The last error of this unit, unless it has succeeded since.
     source: NotRequired[dict[str, Any] | None]
+
+
+class ItemRow(TypedDict):
+    """One item of a `for_each`. `input` is the item itself, and `index` counts from 0.
+
+    `state` is `not_started`, `running`, `waiting`, `succeeded`, `failed`, or `interrupted` if its task has ended before it.
+    `cause` is the code of its `error`. A waiting item has `waits_for`: `approval`, `question`, `login`, `doubt`, `event`,
+    `sleep`, `budget` or `retry`. `question` is what a person is asked, and `gate` names that request in the run's `gates`.
+
+    `took_s` is the time of its attempts, without the waits between them. `usd_micro` and `tokens` are its whole cost: that of
+    every attempt and retry, with the agents and models that it has called. `unavailable` says why a value is missing.
+    """
+
+    index: int
+    input: Any
+    state: str
+    result: Any
+    error: str
+    cause: str
+    waits_for: str
+    question: str
+    gate: str
+    attempts: int
+    started_at_s: float | None
+    finished_at_s: float | None
+    took_s: float
+    usd_micro: int
+    tokens: int
+    unavailable: str
+
+
+class ItemPage(TypedDict):
+    """A page of a task's items. `total` counts those that fit the filter, and `states` and `causes` count all.
+
+    `next` and `previous` are the `start` of the neighbouring pages, or None.
+    """
+
+    task: str
+    items: list[ItemRow]
+    total: int
+    next: int | None
+    previous: int | None
+    states: dict[str, int]
+    causes: dict[str, int]
+
+
+class Exported(TypedDict):
+    """A table that was written. `cut` counts the cells that were too long for a sheet, and end with a mark."""
+
+    task: str
+    file: str
+    rows: int
+    columns: list[str]
+    cut: int
 
 
 class LogLine(TypedDict):
@@ -203,3 +267,7 @@ class RetryEffects(TypedDict):
     why_not_kept: str
     # Always true: a retry skips the effects that were already performed, unless it is requested with `fresh`.
     keeps_by_default: NotRequired[bool]
+    tasks: NotRequired[list[str]]  # The tasks that run again.
+    # For a `for_each`, the number of items that run, and how many of those have `succeeded` or have `never_ended`.
+    items: NotRequired[dict[str, int]]
+    left_out: NotRequired[int]  # The number of effects that failed items outside the selection have made.

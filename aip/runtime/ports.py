@@ -480,6 +480,9 @@ class Budgets(Protocol):
     def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
         """Add a cost to the spending report."""
 
+    def count_for(self, attempt: str, cost: dict[str, int]) -> asyncio.Future[None] | None:
+        """Add a cost to that of the task or item to which a run's `attempt` belongs. The future ends when the run has it."""
+
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> bool:
         """Open `part`, an account under `account` with limits of its own, and return whether it is new. Idempotent."""
 

@@ -98,6 +98,9 @@ class LocalBudgets:
     def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
         """Do nothing, since a test has no spending report."""
 
+    def count_for(self, attempt: str, cost: dict[str, int]) -> None:
+        """Do nothing, since a test has no table of items."""
+
     def limits(self, account: str, unit: str) -> bool:
         return self._leases.limits(account, unit)
 

@@ -326,7 +326,11 @@ class Double:
         current_code: bool = False,
         fresh: bool = False,
         keep: bool = False,
+        items: list[int] | None = None,
+        dry_run: bool = False,
     ) -> Json:
+        if dry_run:
+            return self.retry_effects(run_id, task, all=all, fresh=fresh)
         flags = {"all": all, "fresh": fresh, "keep": keep, "current code": current_code}
         self.acts.append(("retry", run_id, task, *(name for name, is_set in flags.items() if is_set)))
         return {"effects": [], "total": 0, "why_not_kept": ""}

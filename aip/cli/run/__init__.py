@@ -4,6 +4,7 @@ module     commands
 show       aip run list, show, events, files; aip logs
 control    aip cancel, pause, resume, retry
 approve    aip approve
+items      aip run items, export
 indexing   aip run documents
 diff       aip run diff
 remove     aip run rm
@@ -23,6 +24,8 @@ COMMANDS = {
     "show": "show:show",
     "events": "show:events",
     "files": "show:files",
+    "items": "items:items",
+    "export": "items:export",
     "documents": "indexing:documents",
     "trace": "trace:trace",
     "diff": "diff:diff",
@@ -41,7 +44,7 @@ COMMANDS = {
     """,
 )
 def run() -> None:
-    """Inspect and remove runs: list, show, events, files, documents, trace, diff, replay, rm.
+    """Inspect and remove runs: list, show, events, files, items, export, documents, trace, diff, replay, rm.
 
     RUN is a run id, a prefix of an id, or `last`.
     """

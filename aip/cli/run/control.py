@@ -113,6 +113,8 @@ def resume(address: RunAddress, budget: tuple[tuple[str, int], ...], code: str) 
     aip retry last/read
     aip retry last/read --all
     aip retry last/read --code current
+    aip retry last/read --items 3,17,40-45
+    aip retry last/read --cause model.rate_limited
     aip retry last/pay --dry-run
     aip retry last/pay --keep
     aip retry last/pay --fresh
@@ -121,17 +123,35 @@ def resume(address: RunAddress, budget: tuple[tuple[str, int], ...], code: str) 
 )
 @click.argument("address", metavar="RUN/TASK", type=TASK)
 @click.option("--all", "each", is_flag=True, help="Run every item of a for_each again, finished items too.")
+@click.option(
+    "--items", "indices", default="", metavar="3,7-9", help="Run only these items of a for_each again."
+)
+@click.option(
+    "--cause",
+    default="",
+    metavar="CODE",
+    help="Run only the items again that have failed with this error code.",
+)
 @click.option("--keep", is_flag=True, help="Go on from the task's records, and repeat no effect.")
 @click.option("--fresh", is_flag=True, help="Start anew and repeat the effects, also after steps.diverged.")
 @click.option("--dry-run", is_flag=True, help="Only list the effects that a retry may repeat.")
 @CODE
 @redo_options(required=False)
 def retry(
-    address: RunAddress, each: bool, keep: bool, fresh: bool, dry_run: bool, code: str, **options: Any
+    address: RunAddress,
+    each: bool,
+    indices: str,
+    cause: str,
+    keep: bool,
+    fresh: bool,
+    dry_run: bool,
+    code: str,
+    **options: Any,
 ) -> None:
     """Run a task again, and all tasks that depend on it.
 
-    In a for_each task, only unfinished items run again; if all have finished, every item does.
+    In a for_each task, only unfinished items run again; if all have finished, every item does. With --items or
+    --cause, the other failed items stay failed, but items that have never ended go on. `aip run items` lists them all.
 
     The task reuses its recorded steps, and effects are repeated only with --fresh.
 
@@ -142,8 +162,12 @@ def retry(
     from ...client.interface import is_kept_by_default
 
     session = current_session()
-    if any(options.values()) and (each or fresh or not options["step"]):
-        raise UsageError("--result, --read and --comment need --from, which excludes --all and --fresh")
+    if any(options.values()) and (each or fresh or indices or cause or not options["step"]):
+        raise UsageError(
+            "--result, --read and --comment need --from, which excludes --all, --fresh, --items and --cause"
+        )
+    if sum(map(bool, (each, indices, cause))) > 1:
+        raise UsageError("--all, --items and --cause exclude each other", hint="give one of them")
     with session.platform() as platform:
         run_id = address.find(platform)
         task = check_task(platform.run(run_id), address.task or "")
@@ -154,16 +178,25 @@ def retry(
             announce(session, redone, "item")
             report(session, redone)
             return
+        how: dict[str, Any] = {"all": each, "fresh": fresh}
+        if indices or cause:
+            from .items import selection
+
+            how["items"] = selection(platform, run_id, task, indices, cause)
         if dry_run:
-            _show_effects(session, platform.retry_effects(run_id, task, all=each, fresh=fresh))
+            _show_effects(session, platform.retry(run_id, task, **how, dry_run=True))
             return
-        effects = platform.retry(run_id, task, all=each, current_code=code == CURRENT, fresh=fresh, keep=keep)
+        effects = platform.retry(run_id, task, **how, current_code=code == CURRENT, keep=keep)
         view = platform.run(run_id)
     keep = keep or is_kept_by_default(effects, fresh)
     items = view["tasks"][task].get("items") or {}
     is_alone = task.endswith(".compensate") or ".clean-up" in task
     done = f"{task} runs again" if is_alone else f"{task} and the tasks that depend on it run again"
-    done += f", except {text.count(items['kept'], 'finished item')}" if items.get("kept") else ""
+    done += (
+        f", except {text.count(items['kept'], 'other item' if 'items' in how else 'finished item')}"
+        if items.get("kept")
+        else ""
+    )
     if effects["total"]:
         done += f", and {'keep' if keep else 'repeat'} {text.count(effects['total'], 'effect')}"
     done += f". Next: aip logs -f {run_id}"
@@ -180,6 +213,10 @@ def _show_effects(session: Session, made: RetryEffects) -> None:
     from ...client.interface import effect_lines
 
     def render() -> None:
+        if items := made.get("items"):
+            session.say(
+                f"{text.count(items['total'], 'item')} would run, of which {items['succeeded']:,} have succeeded"
+            )
         session.say("these effects were made already:" if made["total"] else "a retry repeats no effect")
         for line in effect_lines(made):
             session.say(text.line(line))

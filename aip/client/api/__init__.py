@@ -25,6 +25,7 @@ from .agents import AgentOperations
 from .business_keys import BusinessKeyOperations
 from .councils import CouncilOperations
 from .inbox import InboxOperations
+from .items import ItemOperations
 from .kill import KillOperations
 from .messages import MessageOperations
 from .redo import RedoOperations
@@ -37,6 +38,7 @@ class Operations(
     BusinessKeyOperations,
     CouncilOperations,
     InboxOperations,
+    ItemOperations,
     KillOperations,
     MessageOperations,
     RedoOperations,

@@ -90,6 +90,8 @@ class Requester(Protocol):
 
     async def pause(self, seconds: float) -> None: ...
 
+    async def blocking[T](self, work: Callable[..., T], /, *args: Any) -> T: ...
+
 
 def operation[**P, T](route: str, right: Right, **options: Any) -> Callable[[Body[P, T]], Method[P, T]]:
     """Declare an operation. `route` is a method and a path below `/v1`, and `options` are fields of `Operation`.
@@ -161,3 +163,6 @@ class _BlockingRequester:
 
     async def pause(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - the caller's own thread runs this
+
+    async def blocking[T](self, work: Callable[..., T], /, *args: Any) -> T:
+        return work(*args)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ...errors import UsageError
-from ..interface import is_kept_by_default
+from ...errors import Unavailable, UsageError
+from ..interface import is_kept_by_default, whoami
 from . import privacy
 from .operation import OPERATE_RUNS, VIEW_RUNS, Page, Right, operation
 
@@ -169,7 +169,7 @@ class RunOperations:
         "POST /runs/{run}/retry",
         OPERATE_RUNS,
         wire=RUN,
-        owners=("by", "current_code"),
+        owners=("by",),
         under="effects",
         problems=("refused.turn", "refused.quota"),
     )
@@ -183,6 +183,8 @@ class RunOperations:
         current_code: bool = False,
         fresh: bool = False,
         keep: bool = False,
+        items: Sequence[int] | None = None,
+        dry_run: bool = False,
     ) -> RetryEffects:
         """Run a task again, with all tasks that depend on it.
 
@@ -191,9 +193,12 @@ class RunOperations:
         Args:
             task: The task's name in the plan.
             all: Run every item of a `for_each` again. Without it only unfinished items run, or every item if all have finished.
-            current_code: Let the agents use the code that is in the plan's folder now. A gateway refuses this.
+            current_code: Let the agents use the code that is in the plan's folder now. Through a gateway, only the
+                platform's owner may do this.
             fresh: Discard the recorded steps and repeat the effects, even for work that failed with `steps.diverged`.
             keep: Reuse the task's recorded steps, idempotency keys and approvals, so that it repeats no effect.
+            items: The indices of the items to run again. Items that have never ended go on too, and the others stay as they are.
+            dry_run: Only return what the retry would do.
 
         Raises:
             UsageError: The task has not ended, or `keep` is impossible (see `why_not_kept` in `retry_effects`).
@@ -203,9 +208,28 @@ class RunOperations:
                 "a retry cannot both reuse the task's recorded steps and discard them",
                 hint="pass `keep` or `fresh`, but not both",
             )
-        effects = await self.perform(RunOperations.retry_effects, run_id, task, all=all, fresh=fresh)
+        if items is not None and (all or not items):
+            raise UsageError("a selection needs at least one item, and excludes `all`")
+        if current_code and self.caller and (self.person, self.role, self.tenant) != (whoami(), "admin", ""):
+            raise Unavailable(
+                "only the platform's owner may retry with `current_code`", hint="submit the plan again"
+            )
+        from ..retry_effects import retry_effects
+
+        selected = sorted(set(items or ()))
+        effects = await with_run(
+            self, run_id, lambda: retry_effects(self.home, run_id, task, all=all, fresh=fresh, items=selected)
+        )
+        if dry_run:
+            return effects
         await self.check_stored()
         keep = keep or is_kept_by_default(effects, fresh)
+        if not keep and effects.get("left_out"):
+            # All items of a task get new keys together, so a later retry of these would repeat their effects unasked.
+            raise UsageError(
+                f"the selection cannot start anew: other failed items of {task} have made effects, and would lose their records",
+                hint="retry the failed items first, or select them too",
+            )
         if keep and effects["why_not_kept"]:
             hint = f"`aip retry {run_id}/{task} --fresh` starts anew, and repeats the effects"
             for name, other in (await self.perform(RunOperations.run, run_id))["tasks"].items():
@@ -215,9 +239,8 @@ class RunOperations:
                 f"the retry cannot keep the records of the task's steps and effects: {effects['why_not_kept']}",
                 hint=hint,
             )
-        await _act(
-            self, run_id, "retry", by, current_code=current_code, task=task, all=all, fresh=fresh, keep=keep
-        )
+        how = {"all": all, "fresh": fresh, "keep": keep, "items": selected}
+        await _act(self, run_id, "retry", by, current_code=current_code, task=task, **how)
         return effects
 
     @operation("GET /runs/{run}/rehearsal", VIEW_RUNS, wire=RUN)

@@ -62,6 +62,7 @@ _FIELDS: Mapping[str, Values] = {
     "count": {"int": Annotated[int, Field(ge=1, lt=2**63)]},
     "happened": {"bool": StrictBool},
     "all": {"bool": StrictBool},
+    "items": {"int": Annotated[int, Field(ge=0, lt=2**63, strict=True)]},
 }
 _RESULTS = {name: kind for module in RESULTS for name, kind in vars(import_module(module)).items()}
 _KINDS = {"int": "integer", "float": "number", "bool": "boolean"}

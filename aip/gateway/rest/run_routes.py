@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import tempfile
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Annotated, Any, Literal
+from contextlib import ExitStack
+from typing import IO, Annotated, Any, Literal
 
 import msgspec
 from pydantic import Base64Bytes, Field
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import Response, StreamingResponse
 
+from ...base.formats.table_writers import MEDIA_TYPES
 from ...client.api.operation import VIEW_RUNS
 from ...client.deployment.unreplicated_data import data_warnings
-from ...client.stored_task import stored_drawing, stored_values
+from ...client.item_table import PAGE_ROWS, ItemTable
+from ...client.stored_task import stored_drawing, stored_items, stored_values
 from ...client.view_patches import Patch, ViewPatches
 from ...compute.bundle import removed_if_refused
 from ...errors import AIPError
 from ...governance.projects import Role
 from ...orchestration.stored_runs import admission_warnings
+from ...orchestration.views.items import ItemFilter
 from ...results.runs import RunView
 from ...storage.settings import DEFAULT_LIMITS
 from ..requests import (
@@ -28,6 +33,7 @@ from ..requests import (
     RequestBody,
     bool_parameter,
     caller_of,
+    choice_parameter,
     event_stream,
     idempotency_key,
     int_parameter,
@@ -117,6 +123,28 @@ def value_handler(name: Literal["input", "output"]) -> Callable[[Request], Await
     return handler
 
 
+async def items_table(request: Request) -> Response:
+    service, run, asked = service_of(request), await run_of(request), request.query_params
+    format = choice_parameter(request, "format", tuple(MEDIA_TYPES)) or "csv"
+    wanted = ItemFilter(*(asked.get(name, "") for name in ItemFilter._fields))
+
+    def written() -> IO[bytes]:
+        with ItemTable(format) as table, ExitStack() as stack:
+            while (start := table.next) is not None:
+                table.add(stored_items(service.home, run, asked.get("task", ""), wanted, start, PAGE_ROWS))
+            table.write(file := stack.enter_context(tempfile.TemporaryFile()))
+            stack.pop_all()
+            return file
+
+    def chunks(file: IO[bytes]) -> Iterator[bytes]:
+        with file:
+            file.seek(0)
+            yield from iter(lambda: file.read(2**20), b"")
+
+    headers = {"Content-Disposition": f'attachment; filename="{run}.{format}"'}
+    return StreamingResponse(chunks(await service.in_thread(written)), 200, headers, MEDIA_TYPES[format])
+
+
 async def graph(request: Request) -> Response:
     service = service_of(request)
     return json_response(await service.in_thread(stored_drawing, service.home, await run_of(request)))
@@ -179,6 +207,17 @@ RUN_ROUTES = [
                 "boolean",
             )
         ],
+    ),
+    Operation(
+        "/runs/{run}/items/table",
+        items_table,
+        "The items of a `for_each` as a file",
+        media_type="application/octet-stream",
+        parameters=[
+            Parameter("format", f"{', '.join(MEDIA_TYPES)}; csv without it"),
+            *(Parameter(name, "As for /runs/{run}/items") for name in ("task", *ItemFilter._fields)),
+        ],
+        problems=["user.usage", "user.unavailable.extra"],
     ),
     Operation("/runs/{run}/graph", graph, "The run's tasks as boxes and lines, with their places"),
     *(

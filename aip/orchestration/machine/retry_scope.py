@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from ...errors import UsageError
 from ...runtime.waits import DIVERGED
 from ..plan import Role
 from .run_lifecycle import TaskState
-from .run_tasks import COMPENSATION_SUFFIX, TaskRun, downstream_with_added
+from .run_tasks import COMPENSATION_SUFFIX, DONE, TaskRun, downstream_with_added
 
 
 class RetryScope(NamedTuple):
@@ -32,6 +33,27 @@ class RetryScope(NamedTuple):
         task = self.tasks[name]
         return bool(task.finished_units()) and task not in downstream_with_added(self.undone())
 
+    def check_selection(self, name: str, items: Collection[int]) -> None:
+        """Raise `UsageError` unless a retry of the task `name` can be limited to these items, if any are given."""
+        task = self.tasks[name]
+        if not items:
+            return
+        if task.spec.for_each is None or task.units is None:
+            raise UsageError(f"{name} has no items to select", hint="retry it without a selection")
+        if wrong := [item for item in items if not 0 <= item < task.units.count]:
+            raise UsageError(f"{name} has the items 0 to {task.units.count - 1}, and no item {wrong[0]}")
+        reasons = {
+            "it is a vote": task.votes is not None,
+            "its results were deleted after their `output.ttl`": task.expired,
+            "its agents have added tasks": any(other.spec.role is not Role.APPROVAL for other in task.added),
+            "a compensation has begun to undo it, or a task that it depends on": task
+            in downstream_with_added(self.undone()),
+        }
+        if reason := next(filter(reasons.get, reasons), ""):
+            raise UsageError(
+                f"a retry of {name} cannot be limited to some items: {reason}", hint="retry the whole task"
+            )
+
     def diverged_from(self, name: str) -> tuple[str, ...]:
         """Return the tasks in `again_from(name)` that failed because their agent's replay diverged from its recorded steps.
 
@@ -41,7 +63,7 @@ class RetryScope(NamedTuple):
         again = (task for task in self.again_from(name) if not task.spec.plan and task not in undone)
         return tuple(task.name for task in again if task.error and task.error.code == DIVERGED)
 
-    def why_not_continued(self, name: str, only_failed: bool) -> str:
+    def why_not_continued(self, name: str, only_failed: bool, items: Collection[int] = ()) -> str:
         """Return why a retry of the task `name` cannot keep its idempotency keys and its completed steps, or "" if it can."""
         task = self.tasks[name]
         for undone in self.undone():
@@ -51,7 +73,8 @@ class RetryScope(NamedTuple):
             return f"a compensation has undone {name}, or a task that it depends on"
         if task.spec.agent is None and task.spec.plan is None:
             return f"{name} names no single agent, so the retry may go to an agent without its records"
-        if task.units and task.units.done > (len(task.finished_units()) if only_failed else 0):
+        kept = task.finished_units(items) if only_failed else ()
+        if task.units and task.units.done > sum(task.units.phases[unit] == DONE for unit in kept):
             return f"work of {name} that has succeeded would run again"
         return ""
 

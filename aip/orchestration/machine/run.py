@@ -249,7 +249,7 @@ class RunMachine:
         self._step.emit(ev.RunReleased(now_s, now_s - self.restore.taken_at_s, input.by))
         self._continue()
 
-    def record(self, input: msg.Reserve | msg.Charge | msg.ChangeShare, now_s: float) -> msg.Step:
+    def record(self, input: msg.Spending, now_s: float) -> msg.Step:
         """Record the spending in `input`, and return a step that has only its events. Any commands follow in the next step."""
         self._step.begin(now_s)
         _HANDLERS[type(input)](self, input)
@@ -877,6 +877,7 @@ _HANDLERS: dict[type, Any] = {
     msg.Reserve: RunMachine._on_reserve,
     msg.ChangeShare: RunMachine._on_change_share,
     msg.Charge: lambda machine, act: machine._step.charge(act),
+    msg.CountCost: lambda machine, act: machine._step.count_cost(act),
 }
 
 

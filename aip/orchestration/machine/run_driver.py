@@ -161,7 +161,7 @@ class RunDriver:
         if len(self.inbox) == 1:
             asyncio.get_running_loop().call_soon(self.flush)
 
-    def record(self, input: msg.Reserve | msg.Charge | msg.ChangeShare) -> None:
+    def record(self, input: msg.Spending) -> None:
         """Write the spending in `input` to the journal at once, even while the run's process is shutting down."""
         step = self.machine.record(input, self._clock())
         if self._gathered is not None:

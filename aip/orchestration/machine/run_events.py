@@ -10,6 +10,7 @@ the time of a retry, the expiry of a gate, and the number of items.
                 BudgetRaised BudgetReserved CallsCharged ShareChanged ServiceUpdated
     a task      TaskReady MapExpanded TaskSkipped GateOpened GateDecided VoteTallied TaskEnded OutputExpired TasksAdded
     a unit      UnitFailed (no attempt could be made, for example because the arguments could not be evaluated)
+                CostCounted (the unit's agent, or an agent that it has called, has spent money or tokens)
                 ApprovalAsked (an attempt needs a person's approval, or an answer to its agent's question)
     an attempt  AttemptStarted AttemptSucceeded AttemptFailed AttemptFenced
 
@@ -132,6 +133,8 @@ class RunRetried(Event, frozen=True, array_like=True, tag="run_retried"):
     follows: bool = (
         False  # True if a person has retried a child run of `task`. Its other children are not resumed.
     )
+    # With `only_failed`, the items of `task` that a person has selected. All others that have ended keep their outcomes.
+    items: tuple[int, ...] = ()
 
     @property
     def tasks(self) -> tuple[str, ...]:
@@ -275,6 +278,19 @@ class UnitFailed(Event, frozen=True, array_like=True, tag="unit_failed"):
     error: ErrorRecord
 
 
+class CostCounted(Event, frozen=True, array_like=True, tag="cost_counted"):
+    """Work for a unit has cost these amounts. This is for display, also without a budget, and charges no budget.
+
+    It is cost number `number` of the cell `holder`.
+    """
+
+    task: str
+    unit: int
+    cost: dict[str, int]
+    holder: str
+    number: int
+
+
 class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
     """One call of `task` waits for a decision on the request `asked`. `unit` is the index of the call's item or voter.
 
@@ -361,6 +377,7 @@ AnyEvent = (
     | OutputExpired
     | TasksAdded
     | UnitFailed
+    | CostCounted
     | ApprovalAsked
     | AttemptStarted
     | AttemptSucceeded
@@ -368,12 +385,13 @@ AnyEvent = (
     | AttemptFenced
 )
 
-# The journal format has twelve versions. Each adds something that an earlier AIP cannot read. Version 2: `CallsCharged`. 3:
+# The journal format has 13 versions. Each adds something that an earlier AIP cannot read. Version 2: `CallsCharged`. 3:
 # `BudgetReserved`. 4: `ServiceUpdated`. 5: work that waits for several approvals at once. 6: tasks that clean up cancelled
 # work. 7: `RunReleased`, and the policy totals (such as daily spending) shown to an approver. 8: child runs that are resumed.
 # 9: marks in values (`runtime/marks.py`). 10: `ShareChanged`, and approvals that allow their requester.
-# 11: the compensation of a half-finished `for_each`. 12: the retry of a compensation.
-FORM = Form((Lift(),) * 11)
+# 11: the compensation of a half-finished `for_each`. 12: the retry of a compensation. 13: `CostCounted`, and the
+# retry of selected items.
+FORM = Form((Lift(),) * 12)
 RECORD = 1  # The journal record kind that holds an event.
 DAY_S = 86_400.0  # Days are counted in UTC.
 # A service keeps this many shares, since nothing shows that one has ended. Each takes about a kilobyte while it is open.

@@ -20,6 +20,7 @@ from ...errors import ErrorRecord
 from ...runtime.guard.approval import NO_GRANTS, Grants
 from ...runtime.guard.transitions import Decider, Decision
 from ..artifact import ArtifactRef
+from ..budget import CountCost as CountCost
 from .run_events import AnyEvent, Value
 from .run_lifecycle import RunState
 
@@ -128,6 +129,7 @@ class RetryFrom(msgspec.Struct, frozen=True):
     fresh: bool = False  # If true, start over even if a task's replay has diverged from its recorded steps.
     # If true, the retried task keeps its idempotency keys, so its recorded steps and effects are not repeated.
     keep: bool = False
+    items: tuple[int, ...] = ()  # If any are given, the other items that have ended keep their outcomes.
 
 
 class Redo(msgspec.Struct, frozen=True):
@@ -213,7 +215,9 @@ Input = (
     | Reserve
     | Charge
     | ChangeShare
+    | CountCost
 )
+Spending = Reserve | Charge | ChangeShare | CountCost
 
 # Commands
 

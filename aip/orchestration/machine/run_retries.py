@@ -8,6 +8,9 @@
 The tasks that depend on these run again too, and so do the tasks that a compensation has undone. After `ResumeChild` and
 `FollowChild`, a task that has neither succeeded nor been undone keeps its idempotency keys, so it repeats no effect.
 
+A person may select items of a `for_each`. Those run again, and so do the items that have never ended. The others keep their
+results or their failures, which count against `allow_failures` when the task ends.
+
 A compensation or a clean-up that has failed runs again alone, and always with its keys. The run then ends as it did before.
 """
 
@@ -46,15 +49,16 @@ def retry_from(step: RunStep, task: TaskRun, act: msg.RetryFrom) -> None:
         )
     if is_ending(run):
         raise UsageError(f"run {run.id} is ending", hint="retry when it has ended")
-    only_failed = act.only_failed and run.retry_scope.can_keep_items(act.task)
-    if act.keep and (reason := run.retry_scope.why_not_continued(act.task, only_failed)):
+    run.retry_scope.check_selection(act.task, act.items)
+    only_failed = bool(act.items) or (act.only_failed and run.retry_scope.can_keep_items(act.task))
+    if act.keep and (reason := run.retry_scope.why_not_continued(act.task, only_failed, act.items)):
         raise UsageError(
             f"the retry cannot keep the records of completed steps and effects, so it would repeat them: {reason}"
         )
     continued = () if act.fresh else run.retry_scope.diverged_from(act.task)
     if act.keep and act.task not in continued:
         continued = (act.task, *continued)
-    _retry(step, ev.RunRetried(step.now_s, act.task, act.by, only_failed, continued))
+    _retry(step, ev.RunRetried(step.now_s, act.task, act.by, only_failed, continued, items=act.items))
 
 
 def is_ending(run: Run) -> bool:

@@ -103,6 +103,10 @@ class Run:
         self.unreserved = ""
         self.unreserved_spent: dict[str, int] = {}
         self.spent: dict[str, int] = {}
+        self.costs: dict[
+            str, dict[str, int]
+        ] = {}  # What each task's work has cost, over all its generations.
+        self.costs_last: dict[str, int] = {}  # The number of the last cost that each cell has reported.
         self.calls_in_flight: dict[str, ev.BudgetReserved] = {}  # The open reservations, by id.
         self.shares: dict[str, ev.ShareChanged] = {}  # The last event of each share, by account.
         self.refs: dict[ArtifactRef, int] = {}  # Needed artifacts, and how many values refer to each.
@@ -300,6 +304,10 @@ class Run:
         if task is not None and event.in_report:
             add(task.charged_ahead, event.spent)
 
+    def _cost_counted(self, event: ev.CostCounted) -> None:
+        self.costs_last[event.holder] = event.number
+        add(self.costs.setdefault(event.task, {}), event.cost)
+
     def _count(self, task: TaskRun | None, spent: Mapping[str, int]) -> None:
         add(self.spent, spent)
         if task is not None:
@@ -368,7 +376,7 @@ class Run:
         for task in again:
             self._reset(task)
             if task.name in keeping:
-                task.begin_generation_of_failed()
+                task.begin_generation_of_failed(event.items if task.name == event.task else ())
                 for value in task.units.values if task.units else ():
                     self._hold_ref(value)
             else:
@@ -818,6 +826,7 @@ _APPLY: dict[type, Any] = {
     ev.OutputExpired: Run._output_expired,
     ev.TasksAdded: Run._tasks_added,
     ev.UnitFailed: Run._unit_failed,
+    ev.CostCounted: Run._cost_counted,
     ev.ApprovalAsked: Run._approval_asked,
     ev.AttemptStarted: Run._attempt_started,
     ev.AttemptSucceeded: Run._attempt_succeeded,

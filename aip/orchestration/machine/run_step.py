@@ -139,6 +139,11 @@ class RunStep:
             )
             self.emit(ev.CallsCharged(self.now_s, spent, None, name, act.reservation, in_report))
 
+    def count_cost(self, act: msg.CountCost) -> None:
+        is_new = act.number > self.run.costs_last.get(act.holder, 0)
+        if is_new and act.task in self.run.tasks and not self.run.has_ended:
+            self.emit(ev.CostCounted(self.now_s, act.task, act.unit, act.cost, act.holder, act.number))
+
     def set_expiry(self, task: TaskRun) -> None:
         at_s = self.expiry.at_s(task)
         if at_s is not None:

@@ -25,11 +25,11 @@ from __future__ import annotations
 
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from ...errors import ErrorRecord
+from ...errors import AgentFailed, ErrorRecord, to_record
 from ...runtime.waits import AnyWait, WaitRequest
 from ..expressions.expression import Template
 from ..plan import (
@@ -87,6 +87,7 @@ class Units:
     failed: int = 0
     # The number of units of work whose outcomes were kept when a person retried the task. `done` and `failed` include them.
     kept: int = 0
+    kept_failed: int = 0
     first_error: ErrorRecord | None = None
 
     def __post_init__(self) -> None:
@@ -143,7 +144,7 @@ class Units:
         for unit in kept:
             fresh.phases[unit], fresh.values[unit] = self.phases[unit], self.values[unit]
         fresh.done, fresh.failed = fresh.phases.count(DONE), fresh.phases.count(FAILED)
-        fresh.kept = len(kept)
+        fresh.kept, fresh.kept_failed = len(kept), fresh.failed
         fresh._move_cursor(-1)
         return fresh
 
@@ -350,22 +351,22 @@ class TaskRun:
         self.reservation = ""
         self.count_needs()
 
-    def begin_generation_of_failed(self) -> None:
-        """Reset the task for a retry of its failed items. Finished items keep their results.
+    def begin_generation_of_failed(self, selected: Collection[int] = ()) -> None:
+        """Reset the task for a retry of its failed or `selected` items. Finished items keep their results.
 
         The task is ready at once. Its `if` was already true, and its list of items stays the same.
         """
-        units, votes, kept = self.units, self.votes, self.finished_units()
+        units, votes, kept = self.units, self.votes, self.finished_units(selected)
         assert units is not None
         self.begin_generation()
         self.units = units.next_generation(kept)
         self.votes = None if votes is None else votes.next_generation()
         self.state = TaskState.READY
 
-    def finished_units(self) -> list[int]:
+    def finished_units(self, selected: Collection[int] = ()) -> list[int]:
         """Return the indices of the units of work whose results an `only_failed` retry keeps.
 
-        These belong to the succeeded items.
+        These belong to the succeeded items. If items are `selected`, they are all others that have succeeded or failed.
 
         An empty list means that the whole task runs again. That happens if every item has succeeded, or if the results were
         deleted. It also happens if the task's agents have added tasks. The run does not record which item added which task, and
@@ -374,7 +375,10 @@ class TaskRun:
         units, votes = self.units, self.votes
         if units is None or self.expired or any(task.spec.role is not Role.APPROVAL for task in self.added):
             return []
-        if votes is None:
+        if selected:
+            again = set(selected)
+            kept = [unit for unit, phase in enumerate(units.phases) if phase >= DONE and unit not in again]
+        elif votes is None:
             kept = [unit for unit, phase in enumerate(units.phases) if phase == DONE]
         else:
             kept = [
@@ -416,7 +420,8 @@ class TaskRun:
         if self.votes is not None:
             failed = self.votes.undecided
         elif self.units is not None:
-            failed = self.units.failed
+            # Failures that a retry has left out count only at the end, or the selected items could never start.
+            failed = self.units.failed - (0 if self.units.ended else self.units.kept_failed)
         else:
             return False
         return failed > 0 and failed > self.failures_allowed
@@ -432,6 +437,9 @@ class TaskRun:
     def first_error(self) -> ErrorRecord | None:
         """The error of the first item that failed."""
         items = self.votes or self.units
+        if isinstance(items, Units) and items.kept_failed and items.first_error is None:
+            message = f"{self.name} still has failed items that the retry left out: {items.kept_failed}"
+            return to_record(AgentFailed(message, hint="retry the task without a selection", task=self.name))
         return items.first_error if items is not None else None
 
     @property

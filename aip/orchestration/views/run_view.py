@@ -56,7 +56,7 @@ def view(machine: RunMachine) -> RunView:
 
 def short_view(run: Run) -> RunView:
     """Return a reduced view of the run, for lists of runs. It is much cheaper to build than the complete view."""
-    tasks = {task.name: {"state": str(task.state), "error": _error(task.error)} for task in run.order}
+    tasks = {task.name: {"state": str(task.state), "error": error_view(task.error)} for task in run.order}
     return _overview(run, tasks)
 
 
@@ -68,7 +68,7 @@ def _overview(run: Run, tasks: dict[str, Any]) -> RunView:
         "state": str(run.state),
         "reason": run.reason,
         "moved_by": run.moved_by,
-        "error": _error(run.error or (run.ending.error if run.ending else None)),
+        "error": error_view(run.error or (run.ending.error if run.ending else None)),
         "submitted_by": run.submitted_by,
         "accepted_at_s": run.accepted_at_s,
         "finished_at_s": run.finished_at_s,
@@ -128,7 +128,7 @@ def _task(task: TaskRun, machine: RunMachine) -> TaskView:
         "attempts": sum(units.attempts) if units else 0,
         "started_at_s": task.started_at_s,
         "finished_at_s": task.finished_at_s,
-        "error": _error(task.error),
+        "error": error_view(task.error),
         "position": str(task.spec.position),
     }
     if task.spec.role is not Role.WORK:
@@ -147,6 +147,10 @@ def _task(task: TaskRun, machine: RunMachine) -> TaskView:
         result["progress"] = {"text": progress.text, "fraction": progress.fraction}
     if task.spent:
         result["spent"] = dict(task.spent)
+    if cost := machine.run.costs.get(task.name):
+        result["cost"] = dict(cost)
+    if task.spec.for_each is not None:
+        result["for_each"] = True
     return result
 
 
@@ -219,7 +223,7 @@ def _gate(task: TaskRun, run: Run) -> GateView:
     return result
 
 
-def _error(error: ErrorRecord | None) -> ErrorView | None:
+def error_view(error: ErrorRecord | None) -> ErrorView | None:
     if error is None:
         return None
     return {

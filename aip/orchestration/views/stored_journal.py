@@ -61,19 +61,19 @@ def journaled_drawing(folder: Path, artifacts: Path) -> dict[str, Any]:
 def journaled_task(folder: Path, artifacts: Path, task: str, unit: int | None = None) -> TaskDetail:
     """Return the details of one task of the run. Raises `NotFound`."""
     events = events_in(folder)
-    machine = _replayed(folder, artifacts, events)
+    machine = replayed(folder, artifacts, events)
     return task_detail(machine, events, loader(artifacts), task, unit)
 
 
 def journaled_values(folder: Path, artifacts: Path, task: str, unit: int = 0) -> TaskValues:
     """Return the complete input and output of one unit of a task. Raises `NotFound`."""
-    machine = _replayed(folder, artifacts, events_in(folder))
+    machine = replayed(folder, artifacts, events_in(folder))
     return task_values(machine.run, loader(artifacts), task_of(machine.run, task), unit)
 
 
 def journaled_run(folder: Path, artifacts: Path, events: list[ev.AnyEvent]) -> Run:
     """Replay these journal events and return the run's state. Raises `NotFound` if there are none."""
-    return _replayed(folder, artifacts, events).run
+    return replayed(folder, artifacts, events).run
 
 
 @lru_cache(PLANS_MAX)
@@ -92,10 +92,10 @@ def loader(artifacts: Path) -> Load:
 
 def _machine(folder: Path, artifacts: Path) -> RunMachine | None:
     events = events_in(folder)
-    return _replayed(folder, artifacts, events) if events else None
+    return replayed(folder, artifacts, events) if events else None
 
 
-def _replayed(folder: Path, artifacts: Path, events: list[ev.AnyEvent]) -> RunMachine:
+def replayed(folder: Path, artifacts: Path, events: list[ev.AnyEvent]) -> RunMachine:
     if not events:
         raise NotFound(f"run {folder.name} has no journal yet", hint="wait until the run has been accepted")
     last = ev.last_plan(events)

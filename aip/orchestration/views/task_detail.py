@@ -7,19 +7,20 @@ JSON text and cut off after `TEXT_CHARS_MAX`, because a browser takes seconds to
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ...errors import AIPError, ErrorRecord, NotFound
+from ...errors import AIPError, ApprovalNeeded, ErrorRecord, InputNeeded, NotFound, Sleeping
 from ...results.runs import AttemptView, TaskDetail
 from ...runtime import codec
 from ...storage.settings import DEFAULT_LIMITS
 from ..machine import run_events as ev
 from ..machine.run import RunMachine
 from ..machine.run_state import Run
-from ..machine.run_tasks import TaskRun
+from ..machine.run_tasks import FAILED, IDLE, TaskRun
 from ..machine.run_values import Load, Scopes
+from .run_view import error_view
 
 Json = dict[str, Any]
 
@@ -27,6 +28,7 @@ TEXT_CHARS_MAX = 64 * 2**10
 # The maximum number of attempts shown, failed and running ones first. A `for_each` may have 100,000.
 ATTEMPTS_MAX = 100
 FILES_MAX = 200
+WAIT_CODES = (ApprovalNeeded.code, InputNeeded.code, Sleeping.code)
 _URGENCY = {"failed": 0, "running": 1, "lost": 2, "waited": 3, "succeeded": 3}
 
 
@@ -79,13 +81,16 @@ def _short_error(error: ErrorRecord) -> Json:
 
 
 def task_detail(
-    machine: RunMachine, events: Iterable[ev.AnyEvent], load: Load, name: str, unit: int | None = None
+    machine: RunMachine, events: Sequence[ev.AnyEvent], load: Load, name: str, unit: int | None = None
 ) -> TaskDetail:
     """Return a task's attempts and the values of one unit, by default the first that failed. Raises `NotFound`."""
     task = task_of(machine.run, name)
     views = attempts(machine.run, events, name)
     if unit is None:
-        unit = next((view["unit"] for view in views if view["state"] == "failed"), 0)
+        failed = (view["unit"] for view in views if view["state"] == "failed")
+        unit = task.units.phases.find(FAILED) if task.units and task.units.failed else next(failed, 0)
+    else:
+        views = [view for view in views if view["unit"] == unit]
     values = task_values(machine.run, load, task, unit)
     views.sort(key=lambda view: (_URGENCY[view["state"]], view["started_at_s"]))
     return {
@@ -98,7 +103,24 @@ def task_detail(
         "attempts": views[:ATTEMPTS_MAX],
         "attempts_total": len(views),
         "files": _files(task, values.output),
+        "error": None if task.is_finished(unit) else error_view(_last_error(events, name, unit)),
     }
+
+
+def _last_error(events: Iterable[ev.AnyEvent], name: str, unit: int) -> ErrorRecord | None:
+    lease, error = 0, None
+    for event in events:
+        if isinstance(event, ev.TaskReady | ev.MapExpanded) and event.task == name:
+            error = None
+        elif isinstance(event, ev.AttemptStarted) and (event.task, event.unit) == (name, unit):
+            lease, error = event.lease, None
+        elif (isinstance(event, ev.UnitFailed) and (event.task, event.unit) == (name, unit)) or (
+            isinstance(event, ev.AttemptFailed)
+            and event.lease == lease
+            and event.error.code not in WAIT_CODES
+        ):
+            error = event.error
+    return error
 
 
 def task_of(run: Run, name: str) -> TaskRun:
@@ -117,7 +139,7 @@ def task_values(run: Run, load: Load, task: TaskRun, unit: int) -> TaskValues:
     scopes = Scopes(run, load, DEFAULT_LIMITS)
     if task.spec.gate is not None:
         values.input = task.gate and {"question": task.gate.question}
-    elif units is not None and units.count and (units.attempts[unit] or unit in units.delays):
+    elif units is not None and units.count and (units.phases[unit] != IDLE or task.spec.for_each):
         # Find the latest attempt's number. An attempt is listed in `run.repeats` if it was interrupted and must be repeated.
         # `units.attempts` does not count that attempt, so add 1.
         number = units.attempts[unit] + ((task.number, unit) in run.repeats) or 1
@@ -144,7 +166,11 @@ def shown(value: Any) -> Json | None:
     if isinstance(value, AIPError):
         return {"unavailable": value.message}
     text = json.dumps(value, ensure_ascii=False, indent=2)
-    return {"text": text[:TEXT_CHARS_MAX], "size_bytes": len(text.encode(errors="replace"))}
+    return {
+        "text": text[:TEXT_CHARS_MAX],
+        "size_bytes": len(text.encode(errors="replace")),
+        "is_cut": len(text) > TEXT_CHARS_MAX,
+    }
 
 
 def _files(task: TaskRun, output: Any) -> list[Json]:

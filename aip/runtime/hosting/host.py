@@ -400,6 +400,8 @@ class Host:
             # Settle here only if no caller in this cell shares the budget account. Such a caller settles it when its own turn
             # ends.
             await cell.services.settle_account(envelope.budget)
+        if (counting := cell.services.counting.get(envelope.id)) is not None:
+            await asyncio.wait([counting])  # The answer may end the run, which then counts no more costs.
         self._router.answer(envelope, payload=payload, error=error)
         if failure is not None:
             await self._on_failure(turn, failure)

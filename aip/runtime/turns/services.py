@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from ...base.ids import type_of
+from ...base.ids import CALLER, type_of
 from ...errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, UsageError, from_record, to_record
 from ..agent_error import sendable
 from ..envelope import Envelope
@@ -32,6 +32,9 @@ _ONE_MESSAGE = {"messages": 1}
 STARTED_CHARS_MAX = 100  # The length limit for the name of background work that a chat turn starts.
 # How many reports of started background work a cell remembers, so that it does not send the broker the same report twice.
 NOTED_MAX = 1_000
+_ATTEMPT = re.compile(r"r-\w+/[^/]+/[0-9]{1,9}/[0-9.]+")  # This matches RUN/TASK/UNIT/GENERATION.NUMBER.
+_COST_UNITS = ("usd_micro", "tokens")
+_COST_MAX = 2**40  # The cap on one cost, so that sums fit in 64 bits.
 
 
 class TurnServices:
@@ -53,6 +56,8 @@ class TurnServices:
         self._resolver = resolver
         self.budgets = budgets
         self.spent_budgets = SpentBudgets(self)
+        # The last cost of each running turn that is on its way to a run, by the id of the turn's message.
+        self.counting: dict[str, asyncio.Future[None]] = {}
         self._effects = effects
         self._labels = labels
         self.claiming: set[str] = (
@@ -260,6 +265,24 @@ class TurnServices:
             self.budgets.count(
                 envelope.tenant, self._spender(envelope), of_model or Charge.of("", spent), envelope.run
             )
+        if cost := {unit: min(spent[unit], _COST_MAX) for unit in _COST_UNITS if spent.get(unit)}:
+            self._count_for_task(envelope, cost)
+
+    def _count_for_task(self, envelope: Envelope, cost: dict[str, int]) -> None:
+        """Report a cost to the run whose task has caused it, by any chain of calls. A budget's accounts know no items."""
+        labels = dict(envelope.labels)
+        attempt = labels.get("attempt") or labels.get(CALLER, "").partition(" ")[2]
+
+        def forget(done: asyncio.Future[None]) -> None:
+            if self.counting.get(envelope.id) is done:
+                del self.counting[envelope.id]
+            error = None if done.cancelled() else done.exception()
+            if error is not None and not isinstance(error, NotFound):  # An ended run counts nothing more.
+                self._audit.note("budget.not_settled", attempt, {"error": str(error)[:500]})
+
+        if self.budgets and _ATTEMPT.fullmatch(attempt) and (sent := self.budgets.count_for(attempt, cost)):
+            self.counting[envelope.id] = sent
+            sent.add_done_callback(forget)
 
     def _spender(self, envelope: Envelope) -> str:
         """Return the person whose budget pays. `on_start` has no credential, so it is billed to its conversation's owner."""

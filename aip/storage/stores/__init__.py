@@ -55,7 +55,7 @@ RUNS = Store(
     name="runs",
     path="runs/{run}",
     holds="each run's plan, journal and log",
-    version=12,
+    version=13,
     files=(
         *journal("journal"),
         Files("", r"log\.jsonl", Copy.LOG, Encryption.FILE),

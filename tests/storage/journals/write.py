@@ -148,6 +148,7 @@ def run(journal: Journal) -> None:
     world.tell(inp.Reserve("cell-0#1+1", "r-01jd5x0000abcdefgh/send", {"tokens": 9}))
     world.tell(inp.Charge({"tokens": 5}, "send", "cell-0#1+1"))
     world.tell(inp.ChangeShare("r-01jd5x0000abcdefgh/send/member", {"tokens": 7}, {"tokens": 5}))
+    world.tell(inp.CountCost("send", 0, {"tokens": 5}, "cell-0#1", 2))
     world.tell(inp.Cancel("user:ada", "enough"))
     world.run_through(lambda _: PERMANENT)
     for event in world.journal:

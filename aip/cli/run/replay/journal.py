@@ -205,6 +205,7 @@ _CONSEQUENCES: dict[str, Callable[[Run, Any, Any], str]] = {
         f"a call begins that can cost {amounts_line(event.amounts) or 'nothing'}"
     ),
     "calls_charged": lambda run, event, task: f"calls have spent {amounts_line(event.spent) or 'nothing'}",
+    "cost_counted": lambda run, event, task: f"its work has cost {amounts_line(event.cost)}",
     "share_changed": lambda run, event, task: (
         f"a share of {amounts_line(event.limits) or 'nothing'} has spent {amounts_line(event.spent) or 'nothing'}"
     ),

@@ -70,6 +70,9 @@ class Spending:
     async def spend(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
         self.unhold(account, {}, amounts)
 
+    def count_for(self, attempt: str, cost: dict[str, int]) -> None:
+        """Do nothing, since no run counts the costs of these cases."""
+
     def limits(self, account: str, unit: str) -> bool:
         return False
 
