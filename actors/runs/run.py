@@ -24,7 +24,7 @@ import msgspec
 from aip.base.formats.amounts import unit_name
 from aip.base.ids import record_name
 from aip.base.shield import shield
-from aip.errors import AIPError, BudgetExceeded, UsageError, from_record
+from aip.errors import AIPError, BudgetExceeded, Killed, UsageError, from_record
 from aip.governance.kill import ENDING, KillOrder
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import OWNER, PLAN
@@ -710,7 +710,8 @@ class ActiveRun:
             await self._orchestrator.service_paused(self.run, False)
         if verb == "retry":
             if (order := self.kill_order()) is not None:  # The order would end the run again at once.
-                raise refusal(order)
+                killed = refusal(order)
+                raise Killed(f"nothing is retried until the kill order is lifted: {killed.message}", **killed.details)
             await self._family.warn_of_skipped_effect()
         has_messages = (
             verb == "cancel"

@@ -83,7 +83,7 @@ SECTIONS = {
         "chat": Listed("chat:chat", "Chat with an agent, or list the agents that can chat."),
         "run": Listed(
             "run:run",
-            "Inspect and remove runs: list, show, events, files, documents, trace, diff, replay, rm.",
+            "Inspect and remove runs: list, show, events, files, items, export, documents, trace, diff, replay, rm.",
         ),
         "logs": Listed("run.show:logs", "Print the logs of a run's agents."),
         "transcript": Listed(

@@ -158,7 +158,7 @@ class AttemptView(TypedDict):
 class TaskDetail(TypedDict):
     """A task's attempts, and the truncated input and output of one of its `for_each` items or voters (number `unit`).
 
-    If a unit was asked for, the attempts are that unit's.
+    If an item was asked for, the attempts are that item's.
     """
 
     task: str

@@ -127,7 +127,7 @@ def test_pages_lead_forth_and_back_and_a_replaced_journal_is_read_anew(tmp_path)
         9,
         6,
     )
-    with pytest.raises(UsageError, match="use not_started"):
+    with pytest.raises(UsageError, match="no item has the state"):
         batch.page(ItemFilter("done"))
     earlier = Batch(tmp_path / "b", 12).page()
     shutil.rmtree(tmp_path / "a")

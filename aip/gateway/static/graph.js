@@ -39,7 +39,7 @@ function boxView({label, tasks: names, x, y}, index, tasks, chosen) {
   const title = label.length > CHARS - (many ? 4 : 0) ? `${text(label).slice(0, CHARS - (many ? 5 : 1))}…` : text(label)
   let at = 24
   return svg`<a class="box ${tone(shown)} ${names.includes(chosen) ? 'on' : ''}" transform="translate(${left(x)} ${y * DOWN})"
-      href=${many ? address({box: `${index}`, search: '', page: ''}) : address({task: names[0]})}>
+      href=${many ? address({box: `${index}`, search: '', page: ''}) : address({task: names[0], unit: '', start: ''})}>
     <title>${text(label)}: ${told}</title>
     ${many ? svg`<rect class="back" x="4" y="-4" width=${WIDTH} height=${HEIGHT} rx="7"/>` : nothing}
     <rect class="front" width=${WIDTH} height=${HEIGHT} rx="7"/>
@@ -51,6 +51,7 @@ function boxView({label, tasks: names, x, y}, index, tasks, chosen) {
           at += width
           return width ? svg`<rect class="part ${name}" x=${at - width} y="23" width=${width} height="4"/>` : nothing
         })}`
+    : tasks[names[0]]?.items?.failed ? svg`<text class="note bad" x="24" y="27">${number(tasks[names[0]].items.failed)} failed</text>`
     : svg`<text class="note" x="24" y="27">${duration(took(tasks[names[0]] ?? {})) || state}</text>`}
   </a>`
 }

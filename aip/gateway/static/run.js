@@ -1,8 +1,9 @@
 // The page of one run: its state, its graph, its list of tasks, and the details of the selected task.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {badge, watchActivity} from './activity.js'
-import {follow, get, keep, post} from './api.js'
+import {follow, get, keep, post, save} from './api.js'
 import {graph, took} from './graph.js'
+import {isBatch, UNFILTERED, watchItems} from './items.js'
 import {
   address, bar, command, count, duration, figure, icon, moment, money, now, number, ORDER, person, question, shares, text, tone,
 } from './parts.js'
@@ -18,10 +19,24 @@ const LOG_EVERY_MS = 2_000
 const OUTPUT_CHARS = 65_536
 const ENDED = new Set(['succeeded', 'failed', 'cancelled', 'killed'])
 
+const sum = amounts => amounts.reduce((total, amount) => total + amount, 0)
+
+/** Count tasks by their tone, as input for `bar`. A task with items is divided among the tones of those. */
+function progressOf(tasks) {
+  const isDivided = task => isBatch(task) && task.items.total > 0
+  const counts = shares(tasks.filter(task => !isDivided(task)).map(task => task.state))
+  for (const {items} of tasks.filter(isDivided)) {
+    for (const [name, part] of Object.entries({good: items.done, busy: items.running, bad: items.failed, wait: items.waiting_for_retry})) {
+      counts[name] = (counts[name] ?? 0) + part / items.total
+    }
+  }
+  return counts
+}
+
 export function runPage(app, id) {
   // `drawing` is the graph's layout, and is undefined until its first request has ended.
   // `first` names the first failed task, which is shown until the user selects a task.
-  const state = {run: null, drawing: undefined, task: null, missing: null, first: undefined, choice: null, budgets: []}
+  const state = {run: null, drawing: undefined, task: null, missing: null, first: undefined, choice: null, budgets: [], outputs: '', batch: ''}
   const path = `/runs/${encodeURIComponent(id)}`
   const query = () => new URLSearchParams(location.search)
   const chosen = () => query().get('task') ?? state.first ?? ''
@@ -35,11 +50,13 @@ export function runPage(app, id) {
     const isDrawn = state.run && Object.keys(state.run.tasks).length === Object.keys(tasks).length && !gone.size
     const hasMoved = state.run?.state !== change.state
     state.run = {...change, tasks}
+    state.outputs = Object.keys(change.outputs ?? {}).length ? JSON.stringify(change.outputs, null, 2) : ''
     state.first ??= Object.keys(tasks).find(name => tasks[name].state === 'failed')
     if (!isDrawn) draw()
     if (hasMoved) report.now()
     if (hasMoved) activity.moved()
     if (chosen() in change.tasks) detail.now()
+    if (batch()?.name in change.tasks) items.now()
     if (hasMoved || chosen() in change.tasks) transcripts.now()
     app.later()
   }, error => {
@@ -75,15 +92,25 @@ export function runPage(app, id) {
       get(`${path}/tasks/${encodeURIComponent(name)}${unit ? `?unit=${unit}` : ''}`, {signal}),
       get(`${path}/logs?task=${encodeURIComponent(name)}&last=${LINES}`, {signal}),
     ])
-    state.task = {...task, log}
+    state.task = {...task, log, asked: unit}
     app.later()
     return tone(state.run.tasks[name].state) === 'busy' ? LOG_EVERY_MS : Infinity
   })
 
+  /** Return the task whose items are listed: the chosen one, or else the first that has failed items, or else the first. */
+  function batch() {
+    const batches = Object.entries(state.run?.tasks ?? {}).filter(([, task]) => isBatch(task))
+    const named = wanted => batches.find(([name]) => name === wanted)
+    const [name, task] = named(chosen()) ?? named(state.batch) ?? batches.find(([, {items}]) => items.failed) ?? batches[0] ?? []
+    state.batch = name // The list stays with its task when another one fails.
+    return name ? {name, task} : null
+  }
+  const items = watchItems(app, id, batch)
+
   const isService = run => run.state === 'serving' || (run.state !== 'accepted' && !Object.keys(run.tasks).length)
   const transcripts = watchTranscripts(app, () => {
     const task = state.run?.tasks[chosen()]
-    if (task) return {filter: {run: id, task: chosen()}, isLive: tone(task.state) === 'busy', opensFirst: true}
+    if (task) return {filter: {run: id, task: chosen()}, isLive: tone(task.state) === 'busy', opensFirst: !(isBatch(task) && task.items.total > 1)}
     return state.run && isService(state.run) ? {filter: {run: id, ...filters()}, isLive: !ENDED.has(state.run.state)} : null
   })
 
@@ -101,21 +128,25 @@ export function runPage(app, id) {
     const counts = shares(states)
     const done = states.filter(taskState => taskState === 'succeeded' || taskState === 'skipped').length
     const limit = run.spend?.limits.usd_micro
+    const tasks = Object.values(run.tasks)
+    const batches = tasks.filter(task => isBatch(task) && task.role !== 'bids')
+    const [itemsTotal, itemsDone, itemsFailed] = ['total', 'done', 'failed'].map(name => sum(batches.map(task => task.items[name])))
     const took_s = run.accepted_at_s && (run.finished_at_s ?? now()) - run.accepted_at_s
     return html`<header class="top">
       <div class="name"><h1>${text(run.plan)}</h1>
         ${badge(run.state, activity.health())}<code>${id}</code></div>
       <dl>${states.length || !isService(run) ? html`${figure('Tasks', number(done), `of ${number(states.length)}`)}
         ${figure('Running', number(counts.busy ?? 0))}
-        ${figure('Failed', number(counts.bad ?? 0), '', counts.bad > 0)}` : nothing}
+        ${batches.length && !counts.bad ? nothing : figure(batches.length ? 'Failed tasks' : 'Failed', number(counts.bad ?? 0), '', counts.bad > 0)}
+        ${batches.length ? [figure('Items', number(itemsDone), `of ${number(itemsTotal)}`), figure('Failed items', number(itemsFailed), '', itemsFailed > 0)] : nothing}` : nothing}
         ${figure('Time', duration(took_s))}
         ${isService(run) && !Object.keys(run.spend?.limits ?? {}).length ? nothing // A service's run totals its costs only if it has a budget.
-        : figure('Cost', money(run.spend?.spent.usd_micro), limit ? `of ${money(limit)}` : '')}</dl>
+        : figure('Cost', money(Math.max(run.spend?.spent.usd_micro ?? 0, sum(tasks.map(task => task.cost?.usd_micro ?? 0)))), limit ? `of ${money(limit)}` : '')}</dl>
       ${app.may('operator') && !ENDED.has(run.state) ? html`<div class="acts">
         ${run.state === 'paused' ? html`<button @click=${act('resume')}>Resume</button>`
         : html`<button @click=${act('pause')}>Pause</button>`}
         <button @click=${cancel}>Cancel…</button></div>` : nothing}
-      ${states.length ? bar(counts, states.length, 5) : nothing}
+      ${states.length ? bar(progressOf(tasks), states.length, 5) : nothing}
     </header>`
   }
 
@@ -135,15 +166,17 @@ export function runPage(app, id) {
   }
 
   function result(run) {
-    const outputs = Object.keys(run.outputs ?? {}).length ? JSON.stringify(run.outputs, null, 2) : ''
+    const {outputs} = state
+    const isCut = outputs.length > OUTPUT_CHARS
     return html`<aside class="card" aria-label="Result"><header><h2>${ENDED.has(run.state) ? 'Result' : 'This run'}</h2></header>
       ${run.reason || run.error ? html`<p>${text(run.error?.message ?? run.reason)}</p>` : nothing}
       ${(run.waiting ?? []).map(wait => html`<p class="reason">${count(wait.calls, 'call')} ${wait.calls === 1 ? 'waits' : 'wait'}
         for the ${text(wait.reason.replace('_', ' '))} of ${text(wait.name)}</p>`)}
       <p class="dim">Accepted ${moment(run.accepted_at_s)} from ${person(run.submitted_by)}.
         ${isService(run) ? 'Choose a call to see its steps.' : 'Choose a task to see its input, output and log.'}</p>
-      ${outputs ? html`<h3>Outputs</h3>
-        <pre tabindex="0" aria-label="Outputs">${text(outputs.slice(0, OUTPUT_CHARS))}</pre>` : nothing}
+      ${outputs ? html`<h3>Outputs ${isCut ? html`<span>the first ${number(OUTPUT_CHARS)} of ${count(outputs.length, 'character')}</span>` : nothing}
+          <button class="quiet" aria-label="Save the outputs" @click=${() => save(new Blob([outputs]), `${run.plan}-outputs.json`)}>Save</button></h3>
+        <pre tabindex="0" aria-label="Outputs">${text(outputs.slice(0, OUTPUT_CHARS))}${isCut ? '…' : ''}</pre>` : nothing}
       ${command(`aip run show ${id}`)}</aside>`
   }
 
@@ -153,16 +186,17 @@ export function runPage(app, id) {
     const span = (run.finished_at_s ?? now()) - run.accepted_at_s || 1
     const from = Math.min(((task.started_at_s ?? 0) - run.accepted_at_s) / span * 100, 99.4)
     const width = Math.max(0.6, took(task) / span * 100)
-    const {items} = task
-    const progress = items?.total > 1 ? `${number(items.done)} of ${number(items.total)}` : text(task.progress?.text)
+    const counts = task.items
+    const progress = counts?.total > 1 ? `${number(counts.done)} of ${number(counts.total)}` : text(task.progress?.text)
+    const usd_micro = Math.max(task.spent?.usd_micro ?? 0, task.cost?.usd_micro ?? 0)
     const agent = [task.agent, task.capability].filter(Boolean).join('.')
     return html`<tr class=${name === chosen() ? 'on' : ''}>
-      <td><a id="task-${name}" href=${address({task: name, unit: ''})} aria-current=${name === chosen()}>
+      <td><a id="task-${name}" href=${address({task: name, unit: '', ...(isBatch(task) && name !== state.batch && UNFILTERED)})} aria-current=${name === chosen()}>
           ${icon(task.state)}${text(name)}<span class="sr">, ${task.state}</span></a>
-        <span class="dim">${progress}</span></td>
+        <span class="dim">${progress}</span>${counts?.failed ? html`<span class="failed">${number(counts.failed)} failed</span>` : nothing}</td>
       <td class="dim wide">${text(agent) || (task.gate || task.state === 'waiting' ? 'a person' : nothing)}</td>
       <td class="num">${duration(took(task))}</td>
-      <td class="num dim">${task.spent?.usd_micro ? money(task.spent.usd_micro) : nothing}</td>
+      <td class="num dim">${usd_micro ? money(usd_micro) : nothing}</td>
       <td class="when"><svg width="100%" height="10" aria-hidden="true">${task.started_at_s
         ? svg`<rect class="part ${tone(task.state)}" rx="2" height="10" x="${from}%" width="${width}%"/>` : nothing}</svg></td></tr>`
   }
@@ -211,25 +245,30 @@ export function runPage(app, id) {
           : html`<p class="empty">${text(state.report?.error.message ?? 'Reading the report…')}</p>`}</main>`
       }
       const name = chosen()
-      const known = state.task?.task === name ? state.task : null
+      const known = state.task?.task === name && state.task.asked === query().get('unit') ? state.task : null
       const found = transcripts.found()
       const hasCalls = isService(run) && !(name in run.tasks)
-      const beside = name in run.tasks ? taskView(app, id, name, run.tasks[name], known, found)
+      const panel = () => taskView(app, id, name, run.tasks[name], known, found, () => { state.first = '' })
+      // The outputs stay in sight beside a task, and come first unless the user has chosen that task.
+      const outputs = state.outputs ? result(run) : nothing
+      const isAsked = query().has('task')
+      const beside = name in run.tasks ? html`<div class="beside">${isAsked ? nothing : outputs}${panel()}${isAsked ? outputs : nothing}</div>`
         : hasCalls && found?.open ? callView(app, found.open) : result(run)
       return html`<main id="main">${header(run, states)}${asks(run)}${isService(run) ? activity.view() : nothing}
         ${state.drawing && states.length ? drawing(run, states.length) : nothing}
-        <div class="two"><div>${states.length || !isService(run) ? list(run) : nothing}${hasCalls ? callsView(app, found) : nothing}</div>
+        <div class="two"><div>${items.view()}${states.length || !isService(run) ? list(run) : nothing}${hasCalls ? callsView(app, found) : nothing}</div>
           ${beside}</div></main>`
     },
     moved() {
       // The detail panel may be out of view: it is beside the top of a long list, or above the list on a narrow screen.
-      const choice = query().get('task') ?? query().get('transcript')
+      const choice = query().has('task') ? `${query().get('task')} ${query().get('unit')}` : query().get('transcript')
       const panel = document.querySelector('aside')
       if (choice && choice !== state.choice && panel?.getBoundingClientRect().top < 0) panel.scrollIntoView()
       state.choice = choice
       activity.moved()
       report.now()
       detail.now()
+      items.now()
       transcripts.now()
     },
     close() {
@@ -237,6 +276,7 @@ export function runPage(app, id) {
       activity.stop()
       report.stop()
       detail.stop()
+      items.stop()
       budgets.stop()
       transcripts.stop()
     },

@@ -1,50 +1,39 @@
 // The detail panel of one task, beside the task list: its error, attempts, input, output and log.
 import {html, nothing} from './lit-html-3.3.3.js'
-import {download, get, post, save} from './api.js'
+import {download, get, save} from './api.js'
+import {isBatch, votersOf} from './items.js'
+import {mayRecode, mayRetry, retrying} from './retry.js'
 import {address, clock, command, duration, icon, number, person, size, text} from './parts.js'
 import {taskTranscripts} from './transcript.js'
 
 export const LINES = 200 // The number of log lines that are fetched and shown.
-const EFFECTS_MAX = 20 // The most effects that the confirmation dialog of a retry lists.
-const KEEP = 'Keeps the records and goes on'
-const REPEAT = 'Repeats the effects'
-const AGAIN = new Set(['failed', 'succeeded', 'cancelled', 'skipped'])
 
 /** Render a task's panel. `detail` is the response of `GET /runs/RUN/tasks/TASK` plus the task's `log`, or null while it loads. */
-export function taskView(app, run, name, task, detail, transcripts) {
+export function taskView(app, run, name, task, detail, transcripts, close) {
   const path = `/runs/${encodeURIComponent(run)}`
   const hasFailed = task.state === 'failed'
-  const retry = () => app.perform(() => askToRetry(app, path, name))
+  const hasItems = isBatch(task) && task.items.total > 0
+  const item = hasItems && detail && Math.floor(detail.unit / votersOf(task))
+  // A batch shows its own error, such as a deadline, unless that is the error of one of its items.
+  const own = hasItems && task.error?.details?.index !== undefined ? null : task.error
   return html`<aside class="card" aria-label="Task ${text(name)}">
     <header>${icon(task.state)}<h2>${text(name)}</h2>
-      <span class="dim">${task.state}${task.skipped_because ? `: ${text(task.skipped_because)}` : ''}</span></header>
-    ${detail && task.error ? error(task.error, detail.source) : nothing}
-    ${app.may('operator') && AGAIN.has(task.state) ? html`<div class="acts">
-      <button class=${hasFailed ? 'main' : ''} @click=${retry}>Retry</button>
-      <span class="dim">${hasFailed ? nothing : 'runs this task again, and all that depend on it'}</span></div>` : nothing}
+      <span class="dim">${task.state}${task.skipped_because ? `: ${text(task.skipped_because)}` : ''}</span>
+      <a class="close" href=${address({task: '', unit: '', transcript: ''})} @click=${close}>Close<span class="sr"> the task</span></a></header>
+    ${detail && own ? error(own, hasItems ? null : detail.source) : nothing}
+    ${mayRetry(app, task) ? html`<div class="acts">
+      <button class=${hasFailed ? 'main' : ''} @click=${retrying(app, run, name)}>Retry${hasItems ? ' the task' : ''}${hasFailed ? '' : '…'}</button>
+      ${mayRecode(app) ? html`<button @click=${retrying(app, run, name, {isRecoded: true})}>With the current code…</button>` : nothing}</div>` : nothing}
     ${task.gate ? decision(task.gate) : nothing}
     ${detail ? [
-      attempts(detail), votes(task), value(app, path, 'Input', detail), value(app, path, 'Output', detail),
-      taskTranscripts(app, transcripts), files(app, path, detail.files), log(detail.log),
+      hasItems ? html`<h3 class="others">Item ${item}</h3>${detail.error ? error(detail.error, detail.source) : nothing}` : nothing,
+      attempts(detail, hasItems), value(app, path, 'Input', detail), value(app, path, 'Output', detail), files(app, path, detail.files),
+      hasItems && (task.votes || transcripts?.rows.length || detail.log.length) ? html`<h3 class="others">Of all items</h3>` : nothing,
+      votes(task), taskTranscripts(app, transcripts), log(detail.log),
     ] : nothing}
-    ${command(`aip ${hasFailed ? 'retry' : 'run show'} ${run}/${name}`)}
+    ${command(hasFailed ? `aip retry ${run}/${name}` : hasItems ? `aip run items ${run}/${name}` : `aip run show ${run}/${name}`)}
+    ${hasFailed ? command(`aip retry ${run}/${name} --code current`, 'After a fix') : nothing}
   </aside>`
-}
-
-/** Retry a task. If the retry may repeat effects, first list them in a dialog, and ask whether to keep their records or repeat them. */
-async function askToRetry(app, path, task) {
-  const {effects, total, why_not_kept: whyNot} = await get(`${path}/tasks/${encodeURIComponent(task)}/effects`)
-  if (!total) return post(`${path}/retry`, {task})
-  const shown = effects.slice(0, EFFECTS_MAX)
-  app.ask({
-    title: `Retry ${task}?`, button: 'Retry',
-    told: `These effects were made already.${whyNot ? ` A retry repeats them, since ${whyNot}.` : ''}`,
-    body: html`<ul aria-label="Effects">${shown.map(made => html`<li>${text(`${made.task}: ${made.effect}`)}
-      <span class="dim">${text(made.state)} · ${clock(made.at_s)}</span></li>`)}
-      ${total > shown.length ? html`<li>and ${number(total - shown.length)} more</li>` : nothing}</ul>`,
-    fields: [{name: 'choice', label: 'The retry', plain: true, options: whyNot ? [REPEAT] : [KEEP, REPEAT]}],
-    act: ({choice}) => post(`${path}/retry`, {task, keep: choice !== REPEAT}),
-  })
 }
 
 function error({message, hint, details}, source) {
@@ -64,16 +53,19 @@ function error({message, hint, details}, source) {
 const decision = ({decision, by, note}) =>
   html`<p>${decision === 'approve' ? 'Approved' : 'Denied'} by ${person(by)}${note ? `: ${text(note)}` : ''}</p>`
 
-function attempts({attempts: made, attempts_total: total, unit, units}) {
+/** Render the attempts at the item that is shown. A vote without items has those of all voters, with links to their answers. */
+function attempts({attempts: all, attempts_total: listed, unit, units}, hasItems) {
+  const made = hasItems ? all.filter(attempt => attempt.unit === unit) : all
+  const total = made.length < all.length ? made.length : listed
   if (!made.length) return nothing
-  const item = attempt => html`<a href=${address({unit: `${attempt.unit}`})} aria-current=${attempt.unit === unit}>item ${attempt.unit}</a>`
+  const voter = attempt => html`<a href=${address({unit: `${attempt.unit}`})} aria-current=${attempt.unit === unit}>voter ${attempt.unit}</a>`
   const told = attempt => {
     const took = attempt.finished_at_s && duration(attempt.finished_at_s - attempt.started_at_s)
     return text([attempt.agent, took, attempt.error?.message].filter(Boolean).join(' · '))
   }
   return html`<h3>Attempts ${total > made.length ? html`<span>${made.length} of ${number(total)}</span>` : nothing}</h3>
     <ol class="attempts" tabindex="0" aria-label="Attempts">${made.map(attempt => html`<li>${icon(attempt.state)}
-      ${units > 1 ? item(attempt) : nothing} ${attempt.attempt} <span class="dim">${told(attempt)}</span></li>`)}</ol>`
+      ${units > 1 && !hasItems ? voter(attempt) : nothing} ${attempt.attempt} <span class="dim">${told(attempt)}</span></li>`)}</ol>`
 }
 
 function votes(task) {
@@ -89,11 +81,10 @@ function value(app, path, title, {task, unit, ...detail}) {
   const shown = detail[name]
   if (!shown) return nothing
   const whole = `${path}/tasks/${encodeURIComponent(task)}/${name}?unit=${unit}`
-  const isCut = shown.text?.length < shown.size_bytes
-  return html`<h3>${title} ${isCut ? html`<span>${size(shown.size_bytes)}</span>` : nothing}
+  return html`<h3>${title} ${shown.is_cut ? html`<span>the beginning of ${size(shown.size_bytes)}</span>` : nothing}
       ${shown.text ? html`<button class="quiet" aria-label="Save the ${name}"
         @click=${() => app.perform(() => download(whole, `${task}-${name}.json`))}>Save</button>` : nothing}</h3>
-    <pre tabindex="0" aria-label=${title}>${text(shown.text ?? shown.unavailable)}</pre>`
+    <pre tabindex="0" aria-label=${title}>${text(shown.text ?? shown.unavailable)}${shown.is_cut ? '…' : ''}</pre>`
 }
 
 function files(app, path, found) {

@@ -89,7 +89,7 @@ def task_detail(
     if unit is None:
         failed = (view["unit"] for view in views if view["state"] == "failed")
         unit = task.units.phases.find(FAILED) if task.units and task.units.failed else next(failed, 0)
-    else:
+    elif task.spec.for_each is not None:
         views = [view for view in views if view["unit"] == unit]
     values = task_values(machine.run, load, task, unit)
     views.sort(key=lambda view: (_URGENCY[view["state"]], view["started_at_s"]))
