@@ -7,6 +7,7 @@ needs a reservation at both ledgers. The run's ledger signals this by replying `
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -221,6 +222,8 @@ class LedgerClient:
         self._costs: WeakValueDictionary[str, Batcher[CountCost, None]] = WeakValueDictionary()  # By run.
         self._ahead: dict[str, asyncio.Task[None]] = {}  # Background lease renewals, by account.
         self._numbers = count(1)
+        # A run outlives its cells, and a later cell may have the same name and generation.
+        self._counter = f"{holder}+{os.urandom(4).hex()}"
         root = PlatformLedgerClient(peers)
         self._platform = _Holds(root.shared_holds, root.decided_shared_holds, holder, lambda: self.gather_s)
         # The open budget reservations, grouped by (account, person, amounts) and then by turn. Each is a pair of its name and
@@ -325,7 +328,7 @@ class LedgerClient:
         if (costs := self._costs.get(run)) is None:
             send = PayerClient(self._peers, run).count_costs
             costs = self._costs[run] = Batcher(send, _no_size, lambda: self.gather_s)
-        return costs.submit(CountCost(task, int(unit), cost, self._holder, next(self._numbers)))
+        return costs.submit(CountCost(task, int(unit), cost, self._counter, next(self._numbers)))
 
     async def flush(self, timeout_s: float) -> None:
         """Wait until the platform's ledger has received this cell's costs for the spending report, or until `timeout_s`."""

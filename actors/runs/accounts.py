@@ -284,7 +284,7 @@ class RunAccounts:
     async def count_costs(self, costs: list[msg.CountCost], /) -> list[None]:
         with self._driver.one_write():
             for cost in costs:
-                _check_holder(cost.holder)
+                _check_holder(cell_of(cost.holder))
                 self._driver.record(cost)
         await self._driver.written()
         return [None] * len(costs)

@@ -270,4 +270,7 @@ class RetryEffects(TypedDict):
     tasks: NotRequired[list[str]]  # The tasks that run again.
     # For a `for_each`, the number of items that run, and how many of those have `succeeded` or have `never_ended`.
     items: NotRequired[dict[str, int]]
+    has_new_code: NotRequired[
+        bool
+    ]  # After a retry with `current_code`, whether that differs from the earlier code.
     left_out: NotRequired[int]  # The number of effects that failed items outside the selection have made.

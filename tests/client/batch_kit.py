@@ -111,9 +111,6 @@ class Batches:
         """Submit a run whose ledger is in `folder`."""
         return self.platform.submit(self._folder / f"{plan}.yaml", {name: rows, "folder": str(folder)})
 
-    def edit(self, old: str, new: str) -> None:
-        (self._folder / "batch_agents.py").write_text(AGENTS.replace(old, new))
-
     def ended(self, run: str) -> str:
         return until(lambda: (view := self.platform.run(run))["finished_at_s"] and view["state"])
 

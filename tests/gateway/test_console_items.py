@@ -21,14 +21,22 @@ sys.path.append(str(Path(__file__).parents[1] / "client"))
 from batch_kit import batches, until  # noqa: E402
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-pytestmark = [pytest.mark.nightly, pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on this machine")]
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on this machine"),
+]
 expect = sync_api.expect
 
 
 @pytest.fixture(scope="module")
 def console(tmp_path_factory):
-    with batches(tmp_path_factory.mktemp("office")) as office, socket.create_server(("127.0.0.1", 0)) as listener:
-        config = uvicorn.Config(application(office.platform.home), log_config=None, timeout_graceful_shutdown=1)
+    with (
+        batches(tmp_path_factory.mktemp("office")) as office,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+    ):
+        config = uvicorn.Config(
+            application(office.platform.home), log_config=None, timeout_graceful_shutdown=1
+        )
         server = uvicorn.Server(config)
         (thread := threading.Thread(target=server.run, args=([listener],), daemon=True)).start()
         until(lambda: server.started)
@@ -36,9 +44,8 @@ def console(tmp_path_factory):
         with sync_api.sync_playwright() as playwright:
             browser = playwright.chromium.launch(executable_path=CHROMIUM, chromium_sandbox=os.getuid() != 0)
             page, errors = browser.new_page(viewport={"width": 1400, "height": 1000}), []
-            page.on("pageerror", lambda error: errors.append(error))
-            page.route("**/main.js", lambda r: r.fulfill(content_type="text/javascript", body=open("aip/gateway/static/main.js").read().replace("  logIn: id", "  notify(t) { notice = t; draw() },\n  logIn: id")))  # SHIM
-            expect.set_options(timeout=60_000)
+            page.on("pageerror", lambda error: errors.append(error.message))
+            expect.set_options(timeout=30_000)
             page.goto(f"{url}#code={local_code(Session(home=office.platform.home))}")
             page.wait_for_selector("nav.main")
             yield office, page, url
@@ -50,11 +57,16 @@ def console(tmp_path_factory):
 def test_failed_items_are_counted_found_retried_and_saved(console, tmp_path):
     office, page, url = console
     faults = {3: "wrong", 28: "missing", 57: "missing"}
-    rows = [{"claim": f"C{n}", **({"fault": faults[n], "fee": 2_500} if n in faults else {})} for n in range(60)]
+    rows = [
+        {"claim": f"C{n}", **({"fault": faults[n], "fee": 2_500} if n in faults else {})} for n in range(60)
+    ]
     office.ended(run := office.submit(tmp_path, rows))
     page.goto(f"{url}?run={run}")
-    items, task = page.get_by_role("region", name="Items"), page.get_by_role("complementary", name="Task settle")
-    expect(page.locator("header .bad")).to_have_text("Failed items3")
+    items, task = (
+        page.get_by_role("region", name="Items"),
+        page.get_by_role("complementary", name="Task settle"),
+    )
+    expect(page.locator("header dl .bad")).to_have_text("Failed items3")
     items.get_by_role("link", name="Next").click()
     expect(items.locator("tbody tr")).to_have_count(10)
     items.get_by_label("State of items").select_option("failed")
@@ -80,7 +92,7 @@ def test_failed_items_are_counted_found_retried_and_saved(console, tmp_path):
     SHOT(page, "dialog")
     page.get_by_role("dialog").get_by_role("button", name="Retry").dblclick()
     expect(page.get_by_role("alert")).to_contain_text("Retried 2 items of settle")
-    expect(page.locator("header .bad")).to_have_text("Failed items1")
+    expect(page.locator("header dl .bad")).to_have_text("Failed items1")
     expect(task.get_by_label("Output", exact=True)).to_contain_text("1234567890123456789")
     assert len((tmp_path / "ledger").read_text().split()) == 3
 
@@ -88,7 +100,8 @@ def test_failed_items_are_counted_found_retried_and_saved(console, tmp_path):
 def test_outputs_follow_a_retry_and_a_repeat_is_asked(console, tmp_path):
     office, page, url = console
     rows = [{"claim": "A", "fault": "wrong"}, {"claim": "B", "fault": "wrong"}, {"claim": "long " * 14_000}]
-    assert office.ended(run := office.submit(tmp_path, rows, "strict")) == "failed"
+    run = office.submit(tmp_path, rows, "strict")
+    assert office.ended(run) == "failed"
     page.goto(f"{url}?run={run}")
     task = page.get_by_role("complementary", name="Task settle")
     office.platform.kill(f"run/{run}", "a wrong file")
@@ -96,9 +109,10 @@ def test_outputs_follow_a_retry_and_a_repeat_is_asked(console, tmp_path):
     expect(page.get_by_role("alert")).to_contain_text("nothing is retried until the kill order is lifted")
     office.platform.lift(f"run/{run}")
 
-    office.edit('if row.get("fault") and', "if False and")
+    (tmp_path / "mended").touch()
     task.get_by_role("button", name="With the current code…").click()
     page.get_by_role("dialog").get_by_role("button", name="Retry").click()
+    expect(page.get_by_role("alert")).to_contain_text("The current code is no different")
     result = page.get_by_role("complementary", name="Result")
     expect(result.get_by_label("Outputs", exact=True)).to_contain_text("1234567890123456789")
     expect(result).to_contain_text("the first 65,536 of")
@@ -118,6 +132,9 @@ def test_outputs_follow_a_retry_and_a_repeat_is_asked(console, tmp_path):
 def SHOT(page, name):
     page.screenshot(path=f"/tmp/items-p/{name}.png")
     if name == "items":
-        page.emulate_media(color_scheme="dark"); page.set_viewport_size({"width": 390, "height": 1700})
+        page.emulate_media(color_scheme="dark")
+        page.set_viewport_size({"width": 390, "height": 900})
+        page.locator(".batch").scroll_into_view_if_needed()
         page.screenshot(path=f"/tmp/items-p/{name}-phone.png")
-        page.emulate_media(color_scheme="light"); page.set_viewport_size({"width": 1400, "height": 1000})
+        page.emulate_media(color_scheme="light")
+        page.set_viewport_size({"width": 1400, "height": 1000})

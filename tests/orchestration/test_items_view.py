@@ -15,7 +15,8 @@ from aip.orchestration.views.items import ItemFilter, RunItems
 from aip.runtime import codec
 from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.log import Journal
-from aip.storage.settings import Limits
+from aip.storage.at_rest.conversion import seal_home
+from aip.storage.settings import Home, Limits
 
 PLAN = """
 apiVersion: aip/v3
@@ -66,7 +67,9 @@ class Batch(World):
         return [row[name] for row in self.page()["items"]]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize(
+    "seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(3, 10))]
+)
 def test_a_view_that_follows_equals_a_new_one_and_the_runs_own_counts(tmp_path, seed):
     rng = random.Random(seed)
     batch, costs = Batch(tmp_path, 12, rng.choice([0, 3, "100%"])), [0] * 12
@@ -135,6 +138,27 @@ def test_pages_lead_forth_and_back_and_a_replaced_journal_is_read_anew(tmp_path)
     assert batch.page() == earlier
 
 
+@pytest.mark.parametrize("settings", ["{}", "at_rest: {key: secret:HOME_KEY}"], ids=["plain", "encrypted"])
+def test_a_write_that_is_under_way_is_read_once_it_is_whole(tmp_path, monkeypatch, settings):
+    monkeypatch.setenv("HOME_KEY", "9c" * 32)
+    (home := Home(tmp_path / "home")).make()
+    (home.root / "aip.yaml").write_text(settings)
+    if "key" in settings:
+        seal_home(home)
+    batch = Batch(home.runs / "r-1", 60)
+    for unit in range(3):
+        before = batch.page()
+        batch.succeed("work", "paid in full", unit)
+        batch.write()
+        (segment,) = (batch.folder / "journal").glob("segment-*")
+        whole = segment.read_bytes()
+        assert (b"paid in full" in whole) != ("key" in settings)
+        segment.write_bytes(whole[:-5])
+        assert batch.page()["states"]["not_started"] == before["states"]["not_started"]
+        segment.write_bytes(whole)
+        assert batch.page() == batch.page(view=batch.new_view()) != before
+
+
 def calls_of_a_page(folder, count):
     """Count the function calls of a page of each filter, in a run that has moved on since the last one."""
     batch, calls = Batch(folder, count), []
@@ -151,5 +175,6 @@ def calls_of_a_page(folder, count):
     return len(calls)
 
 
-def test_a_page_costs_the_same_among_100_items_and_among_10_000(tmp_path):
-    assert calls_of_a_page(tmp_path / "many", 10_000) < 1.1 * calls_of_a_page(tmp_path / "few", 100)
+@pytest.mark.parametrize("count", [1_000, pytest.param(10_000, marks=pytest.mark.nightly)])
+def test_a_page_costs_the_same_among_100_items_and_among_thousands(tmp_path, count):
+    assert calls_of_a_page(tmp_path / "many", count) < 1.1 * calls_of_a_page(tmp_path / "few", 100)

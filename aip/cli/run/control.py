@@ -199,6 +199,8 @@ def retry(
     )
     if effects["total"]:
         done += f", and {'keep' if keep else 'repeat'} {text.count(effects['total'], 'effect')}"
+    if effects.get("has_new_code") is False:
+        done += "; the code has not changed"
     done += f". Next: aip logs -f {run_id}"
     result = {
         "run": run_id,

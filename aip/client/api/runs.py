@@ -214,6 +214,8 @@ class RunOperations:
             raise Unavailable(
                 "only the platform's owner may retry with `current_code`", hint="submit the plan again"
             )
+        from aip.actors.records.run_spec import read_spec
+
         from ..retry_effects import retry_effects
 
         selected = sorted(set(items or ()))
@@ -240,7 +242,12 @@ class RunOperations:
                 hint=hint,
             )
         how = {"all": all, "fresh": fresh, "keep": keep, "items": selected}
+        before = await self.blocking(read_spec, self.home, run_id)
         await _act(self, run_id, "retry", by, current_code=current_code, task=task, **how)
+        if current_code:
+            effects["has_new_code"] = (
+                await self.blocking(read_spec, self.home, run_id)
+            ).pools != before.pools
         return effects
 
     @operation("GET /runs/{run}/rehearsal", VIEW_RUNS, wire=RUN)

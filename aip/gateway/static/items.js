@@ -89,7 +89,7 @@ export function watchItems(app, run, wanted) {
       download(`${path}/table?${new URLSearchParams({...filters(name), format: state.format})}`, `${name}.${state.format}`))
     return html`<div class="tools">${canSelect(task) ? html`
         <button class=${selected.size ? 'main' : ''} ?disabled=${!selected.size}
-          @click=${retrying(app, run, name, {select, then: () => choose([...selected], false)})}>Retry ${number(selected.size)} selected…</button>
+          @click=${retrying(app, run, name, {select, done: () => choose([...selected], false)})}>Retry ${number(selected.size)} selected…</button>
         ${page.total > page.items.length && selected.size < page.total
           ? html`<button class="quiet" @click=${chooseAll(name)}>Select all ${number(page.total)}</button>` : nothing}`
       : app.may('operator') && page.states.failed && !task.finished_at_s ? html`<span class="dim">Items can be retried when the task has ended.</span>` : nothing}
@@ -107,8 +107,8 @@ export function watchItems(app, run, wanted) {
     const unit = `${item.index * votersOf(task)}`
     const isShown = query().get('task') === name && query().get('unit') === unit
     return html`<tr class=${isShown ? 'on' : ''}>
-      ${canSelect(task) ? html`<td class="pick">${box(`Select item ${item.index}`, [item.index])}</td>` : nothing}
-      <td class="value"><a id="item-${item.index}" href=${address({task: name, unit, transcript: ''})} aria-current=${isShown}>
+      ${canSelect(task) ? html`<td class="tick">${box(`Select item ${item.index}`, [item.index])}</td>` : nothing}
+      <td class="batch-item"><a id="item-${item.index}" href=${address({task: name, unit, transcript: ''})} aria-current=${isShown}>
           ${icon(item.state)}<span class="dim">${item.index}</span><span class="line">${item.input}</span></a>
         <p class="line ${item.cause ? 'error' : 'dim'}">${item.outcome}</p></td>
       <td class="how">${words(item.state)}<p class="line dim">${text(item.waits_for ? `for ${item.waits_for}` : item.cause)}</p></td>
@@ -121,9 +121,9 @@ export function watchItems(app, run, wanted) {
     const {page} = state
     if (!name || page?.task !== name) return nothing
     const link = (label, start) => (start === null ? nothing : html`<a href=${address({start: `${start}`})}>${label}</a>`)
-    return html`<section class="card items" aria-label="Items">${tools(name, page)}${acts(name, task, page)}
+    return html`<section class="card batch" aria-label="Items">${tools(name, page)}${acts(name, task, page)}
       ${page.items.length ? html`<table><thead><tr>
-          ${canSelect(task) ? html`<th class="pick">${box('Select this page', page.items.map(item => item.index))}</th>` : nothing}
+          ${canSelect(task) ? html`<th class="tick">${box('Select this page', page.items.map(item => item.index))}</th>` : nothing}
           <th>Item, and its result</th><th>State</th><th class="num wide">Took</th><th class="num">Cost</th></tr></thead>
         <tbody>${page.items.map(item => row(name, task, item))}</tbody></table>`
       : html`<p class="empty">${text(state.refusal) || 'No such items.'}</p>`}

@@ -10,7 +10,7 @@ const KEEP = 'Keeps the records and goes on'
 const REPEAT = 'Repeats the effects'
 const ANEW = 'Starts anew'
 const ORIGINAL = 'The code that the run has'
-const CURRENT = "The code that is in the plan's folder now"
+const CURRENT = 'The current code'
 
 export const mayRetry = (app, task) => app.may('operator') && ['failed', 'succeeded', 'cancelled', 'skipped'].includes(task.state)
 export const mayRecode = app => app.may('admin') && !staff.isSignedIn
@@ -19,7 +19,7 @@ let isAsking = false
 
 /**
  * Return the handler of a button that retries the task `name`. `select` returns the indices of the items to retry.
- * @param {{select?: () => Promise<number[]>, isRecoded?: boolean, then?: () => void}} options
+ * @param {{select?: () => Promise<number[]>, isRecoded?: boolean, done?: () => void}} options
  */
 export const retrying = (app, run, name, options = {}) => async event => {
   if (isAsking || event.detail > 1) return // The second click of a double click would find the task running.
@@ -28,7 +28,7 @@ export const retrying = (app, run, name, options = {}) => async event => {
   isAsking = false
 }
 
-async function ask(app, run, task, {select = undefined, isRecoded = false, then = () => {}}) {
+async function ask(app, run, task, {select = undefined, isRecoded = false, done = () => {}}) {
   const path = `/runs/${encodeURIComponent(run)}/retry`
   const items = await select?.()
   const {effects: planned, tasks} = await post(path, {task, items, dry_run: true})
@@ -43,10 +43,13 @@ async function ask(app, run, task, {select = undefined, isRecoded = false, then 
     })
     const what = now.effects.items ? `${count(now.effects.items.total, 'item')} of ${task}` : task
     app.notify({
-      words: `Retried ${what}, with ${(how.current_code ? CURRENT : ORIGINAL).toLowerCase()}.`,
-      warnings: now.state === 'paused' ? ['The run is paused, so nothing starts until it is resumed.'] : [],
+      words: `Retried ${what}, with ${now.effects.has_new_code ? 'new code' : 'the same code as before'}.`,
+      warnings: [
+        now.effects.has_new_code === false && 'The current code is no different. An application has new code only after its restart.',
+        now.state === 'paused' && 'The run is paused, so nothing starts until it is resumed.',
+      ].filter(Boolean),
     })
-    then()
+    done()
   }
   if (!(total || items || isRecoded || succeeded.length || tasks[task].state !== 'failed' || planned.items?.succeeded)) return send({})
   const shown = effects.slice(0, EFFECTS_MAX)

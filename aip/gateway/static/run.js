@@ -193,7 +193,7 @@ export function runPage(app, id) {
     return html`<tr class=${name === chosen() ? 'on' : ''}>
       <td><a id="task-${name}" href=${address({task: name, unit: '', ...(isBatch(task) && name !== state.batch && UNFILTERED)})} aria-current=${name === chosen()}>
           ${icon(task.state)}${text(name)}<span class="sr">, ${task.state}</span></a>
-        <span class="dim">${progress}</span>${counts?.failed ? html`<span class="failed">${number(counts.failed)} failed</span>` : nothing}</td>
+        <span class="dim">${progress}</span> ${counts?.failed ? html`<span class="failed">${number(counts.failed)} failed</span>` : nothing}</td>
       <td class="dim wide">${text(agent) || (task.gate || task.state === 'waiting' ? 'a person' : nothing)}</td>
       <td class="num">${duration(took(task))}</td>
       <td class="num dim">${usd_micro ? money(usd_micro) : nothing}</td>
@@ -252,7 +252,7 @@ export function runPage(app, id) {
       // The outputs stay in sight beside a task, and come first unless the user has chosen that task.
       const outputs = state.outputs ? result(run) : nothing
       const isAsked = query().has('task')
-      const beside = name in run.tasks ? html`<div class="beside">${isAsked ? nothing : outputs}${panel()}${isAsked ? outputs : nothing}</div>`
+      const beside = name in run.tasks ? html`<div class="panels">${isAsked ? nothing : outputs}${panel()}${isAsked ? outputs : nothing}</div>`
         : hasCalls && found?.open ? callView(app, found.open) : result(run)
       return html`<main id="main">${header(run, states)}${asks(run)}${isService(run) ? activity.view() : nothing}
         ${state.drawing && states.length ? drawing(run, states.length) : nothing}
