@@ -58,7 +58,9 @@ def retry_effects(
         phases = named.units.phases
         running = [phase for unit, phase in enumerate(phases) if unit not in finished]
         failed = {unit for unit in finished if phases[unit] == FAILED}
-        preview["left_out"] = sum(effect["task"] == task and effect["unit"] in failed for effect in made)
+        units = (effect["unit"] for effect in made if effect["task"] == task)
+        # An effect whose key names no item may be one of theirs.
+        preview["left_out"] = sum(unit is None or unit in failed for unit in units) if failed else 0
         preview["items"] = {
             "total": len(running),
             "succeeded": running.count(DONE),

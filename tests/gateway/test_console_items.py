@@ -76,7 +76,6 @@ def test_failed_items_are_counted_found_retried_and_saved(console, tmp_path):
     page.click("#item-28")
     expect(task.locator("section.error b")).to_have_text("C28 is missing")
     expect(task.get_by_label("Input", exact=True)).to_contain_text("C28")
-    SHOT(page, "items")
 
     with page.expect_download() as saved:
         items.get_by_role("button", name="Save 3 rows").click()
@@ -89,7 +88,6 @@ def test_failed_items_are_counted_found_retried_and_saved(console, tmp_path):
     items.get_by_label("Select this page").check()
     items.get_by_role("button", name="Retry 2 selected…").click()
     expect(page.get_by_role("list", name="Effects").get_by_role("listitem")).to_have_count(2)
-    SHOT(page, "dialog")
     page.get_by_role("dialog").get_by_role("button", name="Retry").dblclick()
     expect(page.get_by_role("alert")).to_contain_text("Retried 2 items of settle")
     expect(page.locator("header dl .bad")).to_have_text("Failed items1")
@@ -116,7 +114,6 @@ def test_outputs_follow_a_retry_and_a_repeat_is_asked(console, tmp_path):
     result = page.get_by_role("complementary", name="Result")
     expect(result.get_by_label("Outputs", exact=True)).to_contain_text("1234567890123456789")
     expect(result).to_contain_text("the first 65,536 of")
-    SHOT(page, "outputs")
     with page.expect_download() as saved:
         result.get_by_role("button", name="Save the outputs").click()
     assert json.loads(saved.value.path().read_text()) == office.platform.run(run)["outputs"]
@@ -127,14 +124,3 @@ def test_outputs_follow_a_retry_and_a_repeat_is_asked(console, tmp_path):
     page.get_by_role("dialog").get_by_role("button", name="Close").click()
     task.get_by_role("link", name="Close the task").click()
     expect(task).to_have_count(0)
-
-
-def SHOT(page, name):
-    page.screenshot(path=f"/tmp/items-p/{name}.png")
-    if name == "items":
-        page.emulate_media(color_scheme="dark")
-        page.set_viewport_size({"width": 390, "height": 900})
-        page.locator(".batch").scroll_into_view_if_needed()
-        page.screenshot(path=f"/tmp/items-p/{name}-phone.png")
-        page.emulate_media(color_scheme="light")
-        page.set_viewport_size({"width": 1400, "height": 1000})

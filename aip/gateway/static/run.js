@@ -16,6 +16,7 @@ const PAGE = 100
 const BUDGETS_EVERY_MS = 5_000
 const REPORT_EVERY_MS = 5_000
 const LOG_EVERY_MS = 2_000
+const BATCH_EVERY_MS = 5_000
 const OUTPUT_CHARS = 65_536
 const ENDED = new Set(['succeeded', 'failed', 'cancelled', 'killed'])
 
@@ -49,15 +50,19 @@ export function runPage(app, id) {
     const tasks = {...Object.fromEntries(before), ...change.tasks}
     const isDrawn = state.run && Object.keys(state.run.tasks).length === Object.keys(tasks).length && !gone.size
     const hasMoved = state.run?.state !== change.state
+    // The details of a task cost the platform its whole journal, so those of a batch are polled, and do not follow each item.
+    const [was, is] = [state.run?.tasks[chosen()], change.tasks[chosen()]]
+    const hasTaskMoved = is && !(isBatch(was) && was.finished_at_s === is.finished_at_s)
     state.run = {...change, tasks}
     state.outputs = Object.keys(change.outputs ?? {}).length ? JSON.stringify(change.outputs, null, 2) : ''
+    const {first} = state
     state.first ??= Object.keys(tasks).find(name => tasks[name].state === 'failed')
     if (!isDrawn) draw()
     if (hasMoved) report.now()
     if (hasMoved) activity.moved()
-    if (chosen() in change.tasks) detail.now()
+    if (hasTaskMoved || state.first !== first) detail.now()
     if (batch()?.name in change.tasks) items.now()
-    if (hasMoved || chosen() in change.tasks) transcripts.now()
+    if (hasMoved || hasTaskMoved || state.first !== first) transcripts.now()
     app.later()
   }, error => {
     state.missing = error
@@ -94,7 +99,8 @@ export function runPage(app, id) {
     ])
     state.task = {...task, log, asked: unit}
     app.later()
-    return tone(state.run.tasks[name].state) === 'busy' ? LOG_EVERY_MS : Infinity
+    const shown = state.run.tasks[name]
+    return isBatch(shown) && !shown.finished_at_s ? BATCH_EVERY_MS : tone(shown.state) === 'busy' ? LOG_EVERY_MS : Infinity
   })
 
   /** Return the task whose items are listed: the chosen one, or else the first that has failed items, or else the first. */

@@ -103,7 +103,7 @@ class RunItems:
         with self._lock:
             self._follow()
             task = self._task(name)
-            items = (task.units and self._tasks.get(task.name)) or _Items(0)
+            items = _Items(0) if task.units is None else self._tasks[task.name]
             fits = self._fitting(task, items, wanted)
             rows, size_bytes, item = list[ItemRow](), 0, fits.find(1, start)
             while item >= 0 and len(rows) < limit and size_bytes < PAGE_BYTES_MAX:
