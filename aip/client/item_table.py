@@ -77,7 +77,7 @@ class ItemTable(ExitStack):
 
     def write(self, file: IO[bytes], name: str = "", *, has_bom: bool = True) -> Exported:
         """Write the table to `file`, which the result calls `name`."""
-        kinds = {
+        kinds: dict[str, set[str]] = {
             "index": {"int"},
             **(self._kinds["input"] or {"input": set()}),
             "state": {"str"},

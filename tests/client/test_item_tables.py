@@ -56,7 +56,7 @@ def test_a_workbook_has_no_formula_and_marks_what_it_cuts():
     told, file = written("xlsx", [*TEXTS, 1234567890123456789, -12.5, True, LONG])
     assert b"</f>" not in zipfile.ZipFile(file).read("xl/worksheets/sheet1.xml")
     file.seek(0)
-    header, *rows = calamine.load_workbook(file, load_merged_cells=False).get_sheet_by_index(0).to_python()
+    header, *rows = calamine.load_workbook(file).get_sheet_by_index(0, load_merged_cells=False).to_python()
     *cells, long = (row[1] for row in rows)
     assert cells == [*TEXTS, "1234567890123456789", -12.5, True]
     assert long.endswith("… [cut: 40,000 characters in all]")

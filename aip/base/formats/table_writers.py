@@ -16,6 +16,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from importlib.util import find_spec
+from itertools import chain
 from typing import IO, Any
 
 from ...errors import UsageError
@@ -72,7 +73,7 @@ def write_table(
         file.writelines(f"{_json(dict(zip(kinds, row, strict=True)))}\n".encode() for row in rows)
     else:
         text = io.TextIOWrapper(file, "utf-8-sig" if has_bom else "utf-8", newline="")
-        csv.writer(text).writerows(map(_csv_cell, row) for part in ([[*kinds]], rows) for row in part)
+        csv.writer(text).writerows(map(_csv_cell, row) for row in chain([[*kinds]], rows))
         text.detach()
     return 0
 
@@ -109,7 +110,7 @@ def _write_xlsx(file: IO[bytes], kinds: Kinds, rows: Iterable[Sequence[Any]]) ->
             sheet.set_column(
                 column, column, min(max(len(name) + 2, 20 if kinds[name] - {"int", "float"} else 10), 40)
             )
-        for number, row in enumerate(row for part in ([[*kinds]], rows) for row in part):
+        for number, row in enumerate(chain([[*kinds]], rows)):
             if number >= SHEET_ROWS_MAX:
                 raise UsageError(
                     f"too many rows for a sheet: limit {SHEET_ROWS_MAX:,}", hint="write .csv or .parquet"

@@ -191,11 +191,14 @@ class RunItems:
         self._scopes = Scopes(self._run, loader(self._artifacts), DEFAULT_LIMITS)
         for name, items in list(self._tasks.items()):
             task = self._run.tasks.get(name)
-            each = task and task.spec.for_each
-            if not (task and each) or (task.units is None and each.tasks and name not in event.tasks):
-                del self._tasks[
-                    name
-                ]  # Its list may come out differently, with other items under these indices.
+            each = task.spec.for_each if task else None
+            if (
+                task is None
+                or each is None
+                or (task.units is None and each.tasks and name not in event.tasks)
+            ):
+                # Its list may come out differently, with other items under these indices.
+                del self._tasks[name]
             else:
                 items.changed.update(range(items.count))
 
@@ -229,7 +232,7 @@ class RunItems:
 
     def _values(self, task: TaskRun, item: int) -> tuple[Any, Any, str]:
         """Return the item and its result as JSON, and the reason if one of them cannot be read."""
-        values, unavailable = [None, None], ""
+        values, unavailable = list[Any]([None, None]), ""
         for place, read in enumerate(
             (lambda: self._scopes.items(task)[item], lambda: self._result(task, item))
         ):
@@ -334,7 +337,8 @@ def _cost_of_runs(runs: Path, artifacts: Path, children: Iterable[str]) -> Count
                 if isinstance(event, ev.AttemptStarted) and event.task in parents
             }
             inner = {_child_of(event) for event in events if getattr(event, "lease", 0) in leases} - {""}
-            cost = sum(map(Counter, run.costs.values()), cost + _cost_of_runs(runs, artifacts, inner))
+            for part in (*run.costs.values(), _cost_of_runs(runs, artifacts, inner)):
+                cost.update(part)
     return cost
 
 
