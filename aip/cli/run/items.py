@@ -41,7 +41,7 @@ COLUMNS = (
     Column("INPUT", lambda row: _short(row["input"])),
     Column("STATE", lambda row: row["state"] + (f" ({row['waits_for']})" if row["waits_for"] else "")),
     Column("TOOK", lambda row: text.duration(row["took_s"]), right=True),
-    Column("COST", lambda row: text.amount("usd_micro", row["usd_micro"]), right=True),
+    Column("USD", lambda row: text.amount("usd_micro", row["usd_micro"]), right=True),
     Column("RESULT OR ERROR", _outcome),
 )
 

@@ -30,6 +30,7 @@ export function watchItems(app, run, wanted) {
   const path = `/runs/${encodeURIComponent(run)}/items`
   const state = {page: null, refusal: '', selected: new Set(), format: 'csv'}
   const query = () => new URLSearchParams(location.search)
+  /** @type {(task: string) => Record<string, string>} */
   const filters = task => ({task, ...Object.fromEntries(Object.entries(FILTERS).map(([name, inUrl]) => [name, query().get(inUrl) ?? '']))})
 
   const kept = keep(async signal => {
