@@ -7,6 +7,7 @@ needs a reservation at both ledgers. The run's ledger signals this by replying `
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -26,6 +27,7 @@ from aip.orchestration.budget import (
     Amounts,
     BudgetLease,
     BudgetLeases,
+    CountCost,
     LeaseGrant,
     LeaseRequest,
     LeaseReturn,
@@ -127,6 +129,10 @@ class PayerClient(Client):
         """
 
     @idempotent
+    async def count_costs(self, costs: list[CountCost], /) -> list[None]:
+        """Journal what the work for a run's tasks and items has cost."""
+
+    @idempotent
     async def decided_holds(self, account: str, holder: str) -> list[str]:
         """Long-poll briefly for the names of those budget reservations of the cell `holder` that no longer have to wait."""
 
@@ -213,8 +219,11 @@ class LedgerClient:
         # Keyed by account. The references are weak, so that unused entries disappear.
         self._requests: WeakValueDictionary[str, Batcher[Amounts | None, None]] = WeakValueDictionary()
         self._ledgers: WeakValueDictionary[str, _Holds] = WeakValueDictionary()
+        self._costs: WeakValueDictionary[str, Batcher[CountCost, None]] = WeakValueDictionary()  # By run.
         self._ahead: dict[str, asyncio.Task[None]] = {}  # Background lease renewals, by account.
         self._numbers = count(1)
+        # A run outlives its cells, and a later cell may have the same name and generation.
+        self._counter = f"{holder}+{os.urandom(4).hex()}"
         root = PlatformLedgerClient(peers)
         self._platform = _Holds(root.shared_holds, root.decided_shared_holds, holder, lambda: self.gather_s)
         # The open budget reservations, grouped by (account, person, amounts) and then by turn. Each is a pair of its name and
@@ -313,6 +322,13 @@ class LedgerClient:
     def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
         used = Used(f"{self._holder}+{next(self._numbers)}", tenant, person, charge, run)
         self._counted = self._platform.changes.submit(used)
+
+    def count_for(self, attempt: str, cost: dict[str, int]) -> asyncio.Future[None]:
+        run, task, unit, _ = attempt.split("/")
+        if (costs := self._costs.get(run)) is None:
+            send = PayerClient(self._peers, run).count_costs
+            costs = self._costs[run] = Batcher(send, _no_size, lambda: self.gather_s)
+        return costs.submit(CountCost(task, int(unit), cost, self._counter, next(self._numbers)))
 
     async def flush(self, timeout_s: float) -> None:
         """Wait until the platform's ledger has received this cell's costs for the spending report, or until `timeout_s`."""
