@@ -75,9 +75,9 @@ setup_commands:
     'export RAY_USAGE_STATS_ENABLED="0"' 'export RAY_START_HOOK="aip.actors.launch.dashboard.keep_private"' 'export
     RAY_worker_niceness="0"' 'export RAY_health_check_timeout_ms="3000"' 'export RAY_health_check_period_ms="2000"'
     'export RAY_health_check_failure_threshold="4"' 'export RAY_AUTH_SKIP_METRICS="1"' 'export RAY_maximum_gcs_destroyed_actor_cached_count="100"'
-    'export RAY_maximum_gcs_dead_worker_cached_count="100"' 'export RAY_USE_TLS="1"' 'export RAY_TLS_SERVER_CERT="$HOME/.aip/ray/node.crt"'
-    'export RAY_TLS_SERVER_KEY="$HOME/.aip/ray/node.key"' 'export RAY_TLS_CA_CERT="$HOME/.aip/ray/ca.crt"' 'export
-    RAY_gcs_rpc_server_reconnect_timeout_s="20"' >~/.aip/cluster.env
+    'export RAY_maximum_gcs_dead_worker_cached_count="100"' 'export PATH="/opt/aip/bin:$PATH"' 'export RAY_USE_TLS="1"'
+    'export RAY_TLS_SERVER_CERT="$HOME/.aip/ray/node.crt"' 'export RAY_TLS_SERVER_KEY="$HOME/.aip/ray/node.key"'
+    'export RAY_TLS_CA_CERT="$HOME/.aip/ray/ca.crt"' 'export RAY_gcs_rpc_server_reconnect_timeout_s="20"' >~/.aip/cluster.env
   - grep -qs aip/cluster.env ~/.bashrc || echo '. ~/.aip/cluster.env' >>~/.bashrc
   - python -m aip.operations.cluster.certificate ~/.aip/ray
 head_setup_commands:

@@ -102,7 +102,11 @@ class ProcessHost(ABC):
 
     @abstractmethod
     def slots(self) -> int:
-        """Return the total number of agent slots on all nodes, whether free or in use."""
+        """Return the total number of agent slots that the nodes declare, whether free or in use."""
+
+    def available(self) -> dict[str, dict[str, float]]:
+        """Return the resources that no program has reserved, by Ray's node id. A host without Ray reserves none."""
+        return {}
 
     @abstractmethod
     def check_run(self, run: RunSpec) -> None:

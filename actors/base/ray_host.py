@@ -85,6 +85,11 @@ class RayHost(ProcessHost):
     def slots(self) -> int:
         return int(ray.cluster_resources().get(SLOTS, 0))
 
+    def available(self) -> dict[str, dict[str, float]]:
+        from ray._private.state import available_resources_per_node  # Ray's public API has only the sum.
+
+        return dict(available_resources_per_node())
+
     def check_run(self, run: RunSpec) -> None:
         """Accept every run."""
 

@@ -39,6 +39,7 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.canary import Tally
 from aip.runtime.state.update_verdict import OutcomeCounter, Outcomes, blame
 from aip.runtime.tick import next_tick, until_tick_s
+from aip.runtime.turns.activation import Activation
 from aip.runtime.turns.agent_type import AgentType
 from aip.runtime.turns.planned_tools import TOOL_SERVER
 from aip.runtime.turns.turn import CURRENT
@@ -65,6 +66,7 @@ from ..ipc.request import handlers_of, handles
 from ..records.health import BEAT_S
 from ..records.membership import adopt
 from ..records.pool import PoolSpec, is_sandboxed
+from .long_turns import LongTurnLog, describe
 from .watchdog import LOOK_EVERY_S, Watchdog
 
 # The class is named by a string, because importing it would load the plan parser into every cell.
@@ -73,6 +75,7 @@ REPORTED_WITHIN_S = 2.0  # The timeout for the final canary report. The supervis
 # The time allowed for final answers and hand-overs: the first frame to another node can take more than a second.
 FLUSH_S = 4.0
 LISTED_MAX = 10_000
+TURNS_LISTED_MAX = 10  # The most turns that are described for one agent.
 # With at least `MANY_TURNS` running turns, a cell on a worker node collects its requests for `GATHER_S` and sends them
 # together. For the control node, the overhead of one Ray call costs more than handling a few requests.
 MANY_TURNS, GATHER_S = 100, 0.05
@@ -107,8 +110,10 @@ class CellProcess(Process):
     role = "cell"
     waits_for_replicas = False
 
-    def __init__(self, site: Any, name: str, generation: int, pool: PoolSpec) -> None:
+    def __init__(self, site: Any, name: str, generation: int, pool: PoolSpec, agents: str = "") -> None:
+        """`agents` names the pool's agents in Ray's dashboard."""
         super().__init__(site, name, generation)
+        self._agent_names = agents
         self.pool = pool
         self._joined = asyncio.Event()
         self._takes_frames = False
@@ -117,6 +122,9 @@ class CellProcess(Process):
         # The pool's environment variables are set at first use. So the cell starts even if a secret is missing, and each call
         # fails with an error that names the secret.
         self._enter_environment = cache(self._environment.enter)
+
+    def __repr__(self) -> str:
+        return f"{super().__repr__()} {self._agent_names}".rstrip()
 
     async def opened(self) -> None:
         if not self.site.is_control:
@@ -271,7 +279,11 @@ class CellProcess(Process):
         reported: set[str] = set()
         reputation = 0  # The revision number of the reputation scores that this cell has.
         at, used_s = time.monotonic(), runnable_s()
+        # An application's own log gets no warning for each long answer of a model.
+        level = logging.INFO if self.host.is_embedded else logging.WARNING
+        long_turns = LongTurnLog((self.pool.step_limits_s or (0, 0))[0], level, self.clock())
         while True:
+            long_turns.look(self.cell.host.turns.values(), self.clock())
             before, at, used_before_s, used_s = at, time.monotonic(), used_s, runnable_s()
             busy = (used_s - used_before_s) / max(at - before, REPORT_EVERY_S)
             has_threads = len(self.cell.threads) < self.cell.limits.threads_max
@@ -395,12 +407,16 @@ class CellProcess(Process):
     @handles(CellClient.agents)
     async def _agents(self, run: str = "", limit: int = LISTED_MAX) -> list[AgentView]:
         agents = (agent for agent in self.cell.host.agents.values() if not run or agent.run == run)
-        return [agent.describe(self.name) for agent in islice(agents, limit)]
+        return [self._describe(agent) for agent in islice(agents, limit)]
+
+    def _describe(self, agent: Activation) -> AgentView:
+        turns = [describe(turn, self.clock()) for turn in islice(agent.turns, TURNS_LISTED_MAX)]
+        return {**agent.describe(self.name), "turns": turns}
 
     @handles(CellClient.agent)
     async def _agent(self, address: str) -> AgentView | None:
         activation = self.cell.host.agents.get(address)
-        return None if activation is None else activation.describe(self.name)
+        return None if activation is None else self._describe(activation)
 
     @handles(CellClient.slow_steps)
     async def _slow_steps(self, limit: int, message: str = "") -> list[SlowStep]:

@@ -6,7 +6,7 @@ The audit log gets the report once the loop runs again.
 
 If the watchdog finds a different agent each time, the loop is merely busy with many short turns. If one agent blocks the loop
 for `loop_fatal_s`, the watchdog ends the process. The other agents then continue from their checkpoints, and the blocking
-agent's caller gets an error.
+agent's caller gets an error. That error names the agent and its line, which the node agent has read from the page.
 
 Code that holds the interpreter lock stops the watchdog too. In that case the node agent, a separate process, ends the cell.
 
@@ -74,6 +74,7 @@ class Watchdog:
         """If `fatal_s` is None, the cell does not own the loop or the process, and the watchdog only reports."""
         self._owns_process = fatal_s is not None
         self._page = page
+        page.blocked("")  # An earlier cell of this name may have ended while it was blocked.
         self._warn_s = warn_s
         self._fatal_s = math.inf if fatal_s is None else fatal_s
         self._on_blocked = on_blocked
@@ -131,7 +132,7 @@ class Watchdog:
                     self._loop.call_soon_threadsafe(self._on_blocked, agent, where, held_s)
             if held_s >= self._fatal_s:
                 print(
-                    f"aip: {agent} held the loop for {held_s:.0f} s; this cell ends",
+                    f"aip: {agent} held the loop for {held_s:.0f} s at {where}; this cell ends",
                     file=sys.__stderr__,
                     flush=True,
                 )

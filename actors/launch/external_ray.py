@@ -243,7 +243,7 @@ def main() -> None:
     ray.init(address=sys.argv[1], namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
     ended = end_all_actors()
     # Otherwise the autoscaler would keep the requested nodes for as long as Ray runs.
-    autoscaler_hints.request(0)
+    autoscaler_hints.request([])
     print(json.dumps(ended))
 
 

@@ -49,7 +49,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import psutil
 
-from aip.base.ids import pool_of, type_of
+from aip.base.ids import name_in_plan, plain_type, pool_of, type_of
 from aip.base.system import resident_bytes
 from aip.compute.attestation.evidence import Evidence, ask_kernel
 from aip.errors import AIPError, Denied
@@ -415,6 +415,7 @@ class LeaseRenewer:
         await asyncio.to_thread(self._holder.accept, grant, renewal, asked_ns)
 
 
+BLOCKED_AFTER_S = 3.0  # A cell that is blocked for this long is reported, which costs a new membership.
 SILENT_NAMED_MAX = 100  # The maximum number of unresponsive processes that a node report lists.
 
 
@@ -435,7 +436,18 @@ def count_agents(pages: Iterable[Health], epoch: int, *, has_lease: bool, ahead_
         silent=tuple(page.name for page in pages if not page.ok)[:SILENT_NAMED_MAX],
         has_lease=has_lease,
         ahead_s=ahead_s,
+        blocked={
+            page.name: _without_key(page.blocked_by)
+            for page in cells
+            if page.blocked_by and page.beat_age_s >= BLOCKED_AFTER_S
+        },
     )
+
+
+def _without_key(blocked_by: str) -> str:
+    """Shorten the address that begins the text to its agent's name. Every caller reads the text, and a key may name a person."""
+    agent, _, rest = blocked_by.partition(" ")
+    return f"{name_in_plan(agent) or plain_type(agent)} {rest}"
 
 
 # Deletes the Ray logs of the platform's exited processes, except for the newest. Ray itself never deletes them.

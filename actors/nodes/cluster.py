@@ -9,6 +9,11 @@ receives SIGTERM. Kubernetes sends that signal to every pod that it deletes. Ray
 ends the node once it is empty. So the node's cells are replaced elsewhere (`Pool.replace_cells_on`), and its node agent exits
 right after the last cell.
 
+On a Ray that AIP has joined, a node that declares no slots of any kind gets `SLOTS_PER_PROCESSOR` for each of its processors.
+Ray does not know these slots, so the orchestrator counts them, and names the node of each cell (`root/pools.py`). Such a cell
+reserves no processor, and so neither waits for Ray Data or Serve, nor makes them wait. The head gets no slots in this way if the
+cluster declares slots anywhere, since its administrator has then chosen where agents run.
+
 A node is refused if its hardware attestation fails the configured rules (`admission.py`). Its cells then wait, and `aip status`
 shows the reason. The check is repeated from time to time, because the rules or the vendor's verification data may be updated.
 
@@ -53,6 +58,10 @@ LEAVE_S = 16.0  # Cells are stopped this long before their node shuts down: the 
 EVIDENCE_WITHIN_S = 90.0
 REFUSED_AGAIN_S = 30.0  # Retry slowly: a person has to act first, and each attempt starts a process.
 ENDED_ON_PURPOSE = frozenset({1, 3, 4})  # `NodeDeathInfo` reasons: shut down, drained, and drained as idle.
+SLOTS_PER_PROCESSOR = 2_000  # 2,000 agents need about one core and 400 MB.
+BY_PROCESSORS = (
+    "SlotsByProcessors"  # This key is true in the description of a node whose slots Ray does not know.
+)
 
 
 def slots_of(kind: str) -> str:
@@ -66,6 +75,12 @@ def slots_of(kind: str) -> str:
 def kinds_of(resources: Iterable[str]) -> set[str]:
     """Return a node's kinds, derived from its slot resources. An ordinary node has the kind `agent`."""
     return {name.removesuffix("_slots") for name in resources if name.endswith("_slots")}
+
+
+def with_slots(resources: Mapping[str, float]) -> Mapping[str, float]:
+    """Return a node's resources, with slots for its processors if it declares no slots of any kind."""
+    slots = 0 if kinds_of(resources) else int(resources.get("CPU", 0) * SLOTS_PER_PROCESSOR)
+    return {**resources, SLOTS: slots} if slots else resources
 
 
 def is_ordinary(node: Mapping[str, Any]) -> bool:
@@ -98,6 +113,9 @@ class ClusterNodes:
         self.refused: dict[str, str] = {}  # Node -> why it does not get the platform's key.
         self._refused_until: dict[str, float] = {}
         self.leaving: dict[str, float] = {}  # Draining node -> deadline for replacing its cells.
+        self.is_guest = False  # Whether another program has started Ray.
+        # Whether a node declares `agent_slots`, has done so, or will. Its workers may all be gone for a while.
+        self.declares_slots = False
 
     async def keep(self) -> None:
         await self.now()
@@ -114,6 +132,8 @@ class ClusterNodes:
     def update(self, found: list[dict[str, Any]], draining: Mapping[str, int] = MappingProxyType({})) -> None:
         """Apply Ray's node list. `draining` maps a Ray node id to the time in ms at which the node ends, or 0 if unknown."""
         living = {self.name(node["NodeID"]): node for node in found if node["Alive"]}
+        if self.is_guest:
+            living = self._with_slots(living)
         for name in self.living.keys() - living.keys():
             if self._has_left_in_order(name, found):
                 self._note("node.left", name, {})
@@ -146,6 +166,16 @@ class ClusterNodes:
             elif state in (None, ChildState.FINISHED) and now >= self._refused_until.get(name, now):
                 self._supervisor.remove(name)
                 self._supervisor.add(self._agent(name, node["NodeID"]))
+
+    def _with_slots(self, living: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+        # A head from `aip cluster` has the resource `control`, and all its workers declare slots.
+        self.declares_slots |= any(node["Resources"].keys() & {SLOTS, "control"} for node in living.values())
+        return living | {
+            name: {**node, "Resources": resources, BY_PROCESSORS: True}
+            for name, node in living.items()
+            if (resources := with_slots(node["Resources"])) != node["Resources"]
+            and not (name == CONTROL and self.declares_slots)
+        }
 
     def _inherit_orders(self, joined: Mapping[str, Any], found: list[dict[str, Any]]) -> None:
         """Extend the kill orders on a host's dead nodes to the node that has joined. Ray names a host anew at each start."""
@@ -214,10 +244,18 @@ class ClusterNodes:
         staying = (node for name, node in self.living.items() if name not in self.leaving)
         return int(sum(node["Resources"].get(SLOTS, 0) for node in staying))
 
+    def room_by_processors(self) -> int:
+        """Return the part of `room` that Ray does not know."""
+        staying = (node for name, node in self.living.items() if name not in self.leaving)
+        return int(sum(node["Resources"][SLOTS] for node in staying if BY_PROCESSORS in node))
+
     @property
     def has_room_here(self) -> bool:
-        """Whether the control node hosts agents. If it does not, agents need other nodes."""
-        return CONTROL not in self.living or SLOTS in self.living[CONTROL]["Resources"]
+        """Whether the control node is meant to host the agents. If it is not, agents need other nodes."""
+        head = self.living.get(CONTROL)
+        return head is None or (
+            len(self.living) == 1 if BY_PROCESSORS in head else SLOTS in head["Resources"]
+        )
 
     def name(self, ray_node: str) -> str:
         return CONTROL if ray_node == self._site.control else node_name(ray_node)

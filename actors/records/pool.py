@@ -36,6 +36,7 @@ import msgspec
 
 from aip.base.ids import node_of_cell
 from aip.migrations.class_paths import current
+from aip.results.platform import Unplaced
 from aip.runtime.addresses import Service
 from aip.runtime.delivery.placement import CellRecord
 from aip.storage.settings import DEFAULT_LIMITS, Limits
@@ -50,6 +51,9 @@ REPLACED_IDLE_S = 2.0
 SPARE_SHARE = 0.8  # A cell is removed only if its agents leave the other cells at most 80 % full.
 # A cell is removed only if the other cells, after taking over its agents, would be busy at most half the time.
 SPARE_BUSY = 0.5
+BLOCKED_HINT = (
+    "blocking code in an `async def` stops all agents of its cell: use a plain `def`, or `asyncio.to_thread`"
+)
 
 
 # The maximum number of agent names kept per type, which is more than a plan has. The oldest names, from ended runs, are
@@ -209,6 +213,8 @@ class Pool:
         self.busy: dict[str, float] = {}
         self.out_of_threads: set[str] = set()  # Cells whose threads were all in use at their last heartbeat.
         self.is_unplaceable = False  # Whether a shared cell is larger than every node, present or future.
+        self.unplaced: Unplaced | None = None  # Why agents of the pool have no cell, if no node has room.
+        self.blocked_by = ""  # The agent and line that block the loop of one of its cells.
         # How many model calls of this pool's runs are waiting for a vendor's rate limit.
         self.waiting = 0
         self.waiting_since: float | None = None  # Since when `waiting` has been above zero without a break.
@@ -350,6 +356,21 @@ class Pool:
     def starting(self) -> set[str]:
         """Return the shared cells that are wanted, and do not run yet."""
         return self.serving() - self.members.keys()
+
+    def awaited(self) -> set[str]:
+        """Return the cells that do not run yet, and without which some agents cannot run."""
+        shared = self.serving()
+        needed = self.wanted.intersection(self.pins.values()) | (
+            shared if shared.isdisjoint(self.members) else set()
+        )
+        return needed - self.members.keys()
+
+    @property
+    def obstacle(self) -> tuple[str, str] | None:
+        """The known reason why calls to the pool's agents fail or get no answer, and its cure."""
+        if self.unplaced:
+            return self.unplaced["problem"], self.unplaced["hint"]
+        return (self.blocked_by, BLOCKED_HINT) if self.blocked_by else None
 
     def reusable(self) -> set[str]:
         """Return the draining cells that could serve again."""

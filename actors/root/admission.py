@@ -83,7 +83,7 @@ class Runs:
         self.slot_markets = SlotMarkets(
             home, self._start, self._slots, self.money, note, is_unpaid=self.is_unpaid
         )
-        self.queue = RunQueue(home, self.slot_markets.begin, self.process.host.slots, self._largest_node)
+        self.queue = RunQueue(home, self.slot_markets.begin, self._room, self._largest_node)
         # One lock per idempotency key, so that a second submission waits for the outcome of the first.
         self.accepting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._home, self._active = home, self.declarations.active
@@ -107,6 +107,9 @@ class Runs:
     def _slots(self, kind: str) -> int:
         return slots_in_reach(self._home, self.pools.staying_nodes().values(), kind)
 
+    def _room(self) -> int:
+        return self.process.host.slots() + self.pools.cluster.room_by_processors()
+
     def _largest_node(self) -> float:
         """Return the slots of the largest ordinary node. Before the first one has joined, any cell may turn out to fit."""
         return max(node_slots("", self.pools.cluster.living), default=math.inf)
@@ -119,6 +122,8 @@ class Runs:
             problem = await self.refuse_unplaceable(await asyncio.to_thread(read_spec, self._home, run))
         except AIPError as error:  # The node that the run needs has left since its submission.
             problem = f"{error.message}: {error.hint}"
+        lacks = (pool.unplaced for pool in self.pools.by_name.values() if run in pool.runs)
+        problem = problem or next((f"{lack['problem']}: {lack['hint']}" for lack in lacks if lack), "")
         return {"kind": "", "bid": None, "price": None, "problem": problem} if problem else None
 
     @handles(OrchestratorClient.latest_run)
@@ -224,6 +229,12 @@ class Runs:
             logs = RunLogs(self._home.runs, self.process.clock)
             with contextlib.suppress(OSError), contextlib.closing(logs):
                 logs.append(run, ADMISSION, "", "WARNING", text, ())
+
+    async def warn_of_obstacles(self, now: float) -> None:
+        """Write to the log of each run whose agents have begun to wait for a node, or for a blocked cell."""
+        for pool in await self.pools.note_obstacles(now):
+            for run in pool.runs:
+                self.warn(run, "; ".join(pool.obstacle or ()))
 
     async def _returning_types(self, new: RunSpec) -> dict[str, list[str]]:
         """Map each type with a `key` in a new service to the version that the update of an ended service gave its agents.

@@ -13,6 +13,8 @@ A request names the *total* number of slots that the cluster should have, as Ray
 includes the slots in use. Each run causes only one request. The request is withdrawn once there is room for the run, or after
 `PATIENCE_S`. Unused nodes are then removed like any idle node.
 
+If no node declares slots, the request names processors instead: those that the cluster has, and enough for the missing slots.
+
 Ray keeps only one request per cluster, until the next request replaces it. So this module withdraws a request left by a
 previous orchestrator, but never replaces another program's request. `aip down` withdraws our request if Ray keeps running. Ray
 meets a request completely or not at all. A request above the cluster's maximum size has no effect.
@@ -26,7 +28,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from ..nodes.cluster import SLOTS
+from ..nodes.cluster import SLOTS, SLOTS_PER_PROCESSOR, ClusterNodes
 from ..records.pool import Pool
 
 LOOK_EVERY_S = 1.0
@@ -40,6 +42,8 @@ LINE_PATIENCE_S = 30.0
 BUNDLE_SLOTS = 100  # Agent slots per Ray resource bundle. Each bundle must fit on any node that hosts agents.
 # A request has at most this many resource bundles, since the autoscaler repacks them on every round.
 BUNDLES_MAX = 200
+# The bundle that stands for one processor. Ray stores no owner with a request, and other programs ask for whole processors.
+PROCESSOR = {"CPU": 0.999}
 
 
 class AutoscalerHints:
@@ -83,19 +87,27 @@ def needs(pools: Iterable[Pool], cells_max: int, next_in_line: Mapping[str, int]
     return {**by_run, **next_in_line}
 
 
-def bundles(slots: int) -> list[dict[str, int]]:
+def bundles(slots: int) -> list[dict[str, float]]:
     size = max(BUNDLE_SLOTS, -(-slots // BUNDLES_MAX))
     return [{SLOTS: size} for _ in range(-(-slots // size))]
+
+
+def bundles_for(slots: int, cluster: ClusterNodes) -> list[dict[str, float]]:
+    """Return the request that gives the cluster this total number of slots."""
+    if cluster.declares_slots or not (cluster.is_guest and slots):
+        return bundles(max(0, slots - cluster.room_by_processors()))
+    present = sum(node["Resources"].get("CPU", 0) for node in cluster.living.values())
+    return [PROCESSOR] * (int(present) + -(-(slots - cluster.room()) // SLOTS_PER_PROCESSOR))
 
 
 class AutoscalerRequests:
     """Passes the requests to Ray, in threads, since Ray has no asynchronous call for it."""
 
     def __init__(
-        self, needs: Callable[[], Mapping[str, int]], room: Callable[[], int], note: Callable[..., None]
+        self, needs: Callable[[], Mapping[str, int]], cluster: ClusterNodes, note: Callable[..., None]
     ) -> None:
         self._needs = needs
-        self._room = room
+        self._cluster = cluster
         self._note = note
         self._ahead = AutoscalerHints()
 
@@ -105,11 +117,11 @@ class AutoscalerRequests:
         is_reported = False
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
-            wanted = self._ahead.wanted(self._needs(), self._room(), time.monotonic())
+            wanted = self._ahead.wanted(self._needs(), self._cluster.room(), time.monotonic())
             if wanted == requested:
                 continue
             try:
-                is_ours = await asyncio.to_thread(request, wanted)
+                is_ours = await asyncio.to_thread(request, bundles_for(wanted, self._cluster))
             except Exception as error:  # noqa: BLE001 - Ray may raise anything; the next round retries
                 if not is_reported:
                     self._note("node.not_asked", "ray", {"slots": wanted, "error": str(error)[:500]})
@@ -120,15 +132,15 @@ class AutoscalerRequests:
             requested, is_reported = wanted, False
 
 
-def request(slots: int) -> bool:
-    """Request this total number of slots, or withdraw the request with 0. Return False if another program has a request."""
+def request(wanted: list[dict[str, float]]) -> bool:
+    """Request these bundles, or withdraw the request if there are none. Return False if another program has a request."""
     from ray.autoscaler.sdk import request_resources
 
     standing = _standing()
-    if any(bundle.keys() != {SLOTS} for bundle in standing):
+    if any(bundle.keys() != {SLOTS} and bundle != PROCESSOR for bundle in standing):
         return False
-    if standing or slots:
-        request_resources(bundles=bundles(slots))
+    if standing or wanted:
+        request_resources(bundles=wanted)
     return True
 
 

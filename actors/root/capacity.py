@@ -23,7 +23,7 @@ import yaml
 from aip.errors import Unavailable
 from aip.storage.settings import Home
 
-from ..nodes.cluster import slots_of
+from ..nodes.cluster import SLOTS, slots_of, with_slots
 from ..records.platform import autoscaler_file, read_record
 from ..records.run_spec import PoolUse, RunSpec
 from .colocation import room, slots_of_cell
@@ -133,7 +133,7 @@ def nodes_to_add(home: Home, running: Iterable[int], kind: str) -> list[int] | N
         return None
     most, allowed = config.get("max_workers", 0), Counter[int]()
     for spec in config.get("available_node_types", {}).values():
-        if slots := int(spec.get("resources", {}).get(slots_of(kind), 0)):
+        if slots := int(with_slots(spec.get("resources", {})).get(slots_of(kind), 0)):
             allowed[slots] += min(spec.get("max_workers", most), most)
     return list((allowed - Counter(running)).elements())
 
@@ -148,7 +148,16 @@ def to_come(configuration: Mapping[str, Any], living: int) -> NodeCapacity | Non
     if hosts is not None:
         return None if living <= len(hosts) else []  # `living` counts the head, but `hosts` omits it.
     types = configuration.get("available_node_types", {}).values()
-    return [spec.get("resources", {}) for spec in types if spec.get("max_workers", 1)]
+    return [with_slots(spec.get("resources", {})) for spec in types if spec.get("max_workers", 1)]
+
+
+def will_declare_slots(home: Home) -> bool:
+    """Return whether the autoscaler's configuration gives `agent_slots` to a type of node, even if it gives 0."""
+    try:
+        types = (_configuration(home) or {}).get("available_node_types", {})
+    except OSError, yaml.YAMLError:
+        return False
+    return any(SLOTS in spec.get("resources", {}) for spec in types.values())
 
 
 def _configuration(home: Home) -> Mapping[str, Any] | None:

@@ -21,7 +21,8 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from contextlib import asynccontextmanager
 from typing import Any
 
 from aip.errors import PlatformUnavailable
@@ -33,6 +34,8 @@ from ..records.run_spec import PoolUse
 
 RESERVATION = "aip-together:"  # The name prefix of our placement groups.
 LOOK_EVERY_S = 0.1
+
+FindRoom = Callable[[Mapping[str, float]], str | None]  # Returns a node that has these resources free.
 
 
 def slots_of_cell(use: PoolUse, density: int) -> int:
@@ -113,15 +116,18 @@ class Colocation:
                 del self._runs[group]
                 self._kept.discard(group)
 
-    async def where(self, spec: PoolSpec) -> Mapping[str, Any]:
-        """Choose the node for a cell that is starting, and return the Ray options that place it there."""
+    async def where(self, spec: PoolSpec, unknown_to_ray: FindRoom = lambda _: None) -> Mapping[str, Any]:
+        """Choose the node for a cell that is starting, and return the Ray options that place it there.
+
+        `unknown_to_ray` finds room among the nodes that have their slots from their processors.
+        """
         group = spec.together
         async with self._asking[group]:
             living = await self._cluster.now()
             last = self.last.get(group, "")
             node = place(self._nodes_of(group), last, group in self._kept, living)
             if node is None:
-                node = await self._find(spec)
+                node = await self._find(spec, unknown_to_ray)
                 living = await self._cluster.now()
             if node not in living:
                 raise PlatformUnavailable(f"{node} was lost before a cell could start on it")
@@ -138,13 +144,13 @@ class Colocation:
     def _nodes_of(self, group: str) -> set[str]:
         return {record.node for pool in self._of(group) for record in pool.members.values()}
 
-    async def _find(self, spec: PoolSpec) -> str:
+    async def _find(self, spec: PoolSpec, unknown_to_ray: FindRoom) -> str:
         """Find a node for the pools that must share a node with pool `spec`.
 
         The node must have room for the largest active run of those pools. Keep waiting for a node until none of the pools needs
         a cell any more.
         """
-        from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
+        from ray.util.placement_group import placement_group_table
 
         group, slots = spec.together, slots_of(spec.node)
         runs = [*self._runs.get(group, {}).values(), room([PoolUse(spec, {})], self._density)]
@@ -152,21 +158,32 @@ class Colocation:
         if (node := only(self._cluster.living, wanted)) is not None:
             return node
         last = self._cluster.living.get(self.last.get(group, ""), {}).get("NodeID")
-        name = f"{RESERVATION}{uuid.uuid4().hex}"
-        bundle = await asyncio.to_thread(
-            placement_group, [wanted], "STRICT_PACK", name, _soft_target_node_id=last
-        )
-        try:
+        async with reservation(wanted, last) as bundle:
             while any(pool.wanted for pool in self._of(group)):
                 entry = await asyncio.to_thread(placement_group_table, bundle)
                 if entry["state"] == "CREATED":
                     return self._cluster.name(entry["bundles_to_node_id"][0])
+                if (node := unknown_to_ray(wanted)) is not None:
+                    return node
                 await asyncio.sleep(LOOK_EVERY_S)
-        finally:
-            remove_placement_group(bundle)
         raise PlatformUnavailable(
             "the search for a node was abandoned: no cell is waiting for a node any more"
         )
+
+
+@asynccontextmanager
+async def reservation(wanted: Mapping[str, float], ray_node: str | None = None) -> AsyncIterator[Any]:
+    """Hold a placement group with these resources, preferably on `ray_node`. The autoscaler adds a node for one that waits."""
+    from ray.util.placement_group import placement_group, remove_placement_group
+
+    name = f"{RESERVATION}{uuid.uuid4().hex}"
+    group = await asyncio.to_thread(
+        placement_group, [dict(wanted)], "STRICT_PACK", name, _soft_target_node_id=ray_node
+    )
+    try:
+        yield group
+    finally:
+        remove_placement_group(group)
 
 
 def remove_reservations() -> None:

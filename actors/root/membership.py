@@ -160,4 +160,10 @@ def membership(
         names={kind: names for pool in pools.values() for kind, names in pool.spec.names.items()},
         outside=frozenset().union(*(pool.spec.outside for pool in pools.values())),
         services=tuple(pool.service for pool in pools.values() if pool.service),
+        obstacles={
+            kind: obstacle
+            for pool in pools.values()
+            if (obstacle := pool.obstacle)
+            for kind in pool.spec.types
+        },
     )

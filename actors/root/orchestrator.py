@@ -81,12 +81,14 @@ from ..nodes.cluster import ClusterNodes
 from ..records.declarations import FORM, Declarations, Kind
 from ..records.frozen import silent_processes
 from ..records.health import read_all
+from ..records.platform import read_record
 from ..records.pool import Pool
 from ..registry.process import Registry
 from ..retention.wiring import Retention
 from ..shard.process import CheckpointShard
 from .admission import Runs
 from .autoscaler_hints import AutoscalerRequests, needs
+from .capacity import will_declare_slots
 from .cleanup import keep_removing
 from .colocation import Colocation, remove_reservations
 from .membership import MembershipPublisher
@@ -275,7 +277,7 @@ class Orchestrator(Process):
         self.clerk = Clerk(self, self._new_supervisor)
         self.task(self.runs.keep())
         if not self.host.is_embedded:
-            self.task(AutoscalerRequests(self._slots_needed, self.cluster.room, self.feed.note).keep())
+            self.task(AutoscalerRequests(self._slots_needed, self.cluster, self.feed.note).keep())
         self.task(self._watch_over())
         self.task(self.readiness.keep())
         self.task(self.schedules.keep())
@@ -351,6 +353,8 @@ class Orchestrator(Process):
         self.cluster = ClusterNodes(
             self.site, self.nodes, self.feed.note, self._nodes_with_cells, self.kill_check
         )
+        if (record := read_record(self.site.home)) is not None and record.is_guest:
+            self.cluster.is_guest, self.cluster.declares_slots = True, will_declare_slots(self.site.home)
         self.state.declare({ShardClient.process: Child(ChildSpec(ShardClient.process), CheckpointShard)})
         hosts = self._new_supervisor("runs", restarts_max=0)
         self.run_supervisors = RunSupervisors(self, hosts, self.membership, self._child_changed)
@@ -518,6 +522,8 @@ class Orchestrator(Process):
             self.membership.end_leases(now)
             self.vendors.gates.sweep(now)
             await self.pools.resize(now, self.vendors.waiting_by_run())
+            if not self.host.is_embedded:
+                await self.runs.warn_of_obstacles(now)
             self.runs.wake_due()
             self.run_supervisors.end_idle_hosts(now)
             agents = any(sum(pool.load.values()) for pool in self._pools.values())
@@ -653,6 +659,7 @@ class Orchestrator(Process):
             "slot_markets": self.runs.slot_markets.rows(),
             "active_runs": sorted(self._declarations.active),
             "not_started": await self.runs.not_started(),
+            "unplaced": [pool.unplaced for pool in self._pools.values() if pool.unplaced],
             "kill_orders": [msgspec.to_builtins(order) for order in self.kill_check.orders.standing.values()],
             "idle_stop_s": self._idle_stop_s,
             "epoch": self.membership.epoch,

@@ -14,10 +14,11 @@ from typing import Any
 
 import msgspec
 
-from aip.base.ids import is_well_known, node_of_cell, pool_of, project_of, project_of_pool
+from aip.base.ids import is_well_known, node_of_cell, plain_type, pool_of, project_of, project_of_pool
 from aip.errors import AIPError, Corrupt, NotFound, PlatformUnavailable, UsageError
 from aip.governance.kill import ENDING, LEVEL_RULES, KillCheck, KillOrder, Treatment
 from aip.governance.kill.check import refusal
+from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.orders import PLAN
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.ports import CellLost, NotSent
@@ -32,8 +33,9 @@ from ..clients.cell import CellClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.registry import RegistryClient
 from ..clients.run import run_process
+from ..ipc.paths import CONTROL
 from ..ipc.request import TIMEOUT_S, handles
-from ..nodes.cluster import ClusterNodes, slots_of
+from ..nodes.cluster import BY_PROCESSORS, SLOTS, ClusterNodes, slots_of
 from ..records.declarations import Declarations, Kind
 from ..records.pool import CELL_START_S, Pool, PoolSpec, make_room
 from ..records.run_spec import PoolUse, RunSpec, read_spec
@@ -42,16 +44,19 @@ from ..retention.code import CodeRemover
 from ..runs.service import refuse_taken
 from ..runs.service_update import older_types
 from .capacity import nodes_to_add
-from .colocation import Colocation
+from .colocation import Colocation, reservation
 from .membership import MembershipPublisher
 from .node_cells import follow_callers, may_read
 from .project_quotas import ProjectQuotas
-from .spreading import IdleCores, Nodes, Spreading, node_slots
+from .spreading import IdleCores, Nodes, Spreading, node_slots, resources_of
+from .unplaced import ASK_RAY_AFTER_S, UNPLACED_AFTER_S, missing
 from .well_known import well_known_manifests, well_known_pool
 
 # How long a run waits for all its cells. A cloud takes about this long to start a machine.
 CELLS_WITHIN_S = 120.0
 LOOK_EVERY_S = 0.1
+ROOM_EVERY_S = 1.0  # How often a cell without a node looks for room. The list of nodes is no fresher.
+NAMED_MAX = 5  # The most agents by which a pool is named.
 
 
 def refuse_in_lockdown(kill_check: KillCheck, *names: str) -> None:
@@ -81,6 +86,7 @@ class Pools:
     ending: set[str] = field(default_factory=set)
     _well_known: set[str] = field(default_factory=set)  # The well-known types that this process has declared.
     _idle_cores: IdleCores = field(default_factory=IdleCores)
+    _awaited_since: dict[Pool, float] = field(default_factory=dict)  # The pools whose agents wait for a cell.
 
     @cached_property
     def spreading(self) -> Spreading:
@@ -294,13 +300,29 @@ class Pools:
         )
         self.supervisors[spec.pool].begin()
 
+    def agents_of(self, pool: Pool) -> str:
+        """Name a pool's agents for people: as `SERVICE.NAME`, or else by their names in plans, or else by their types."""
+        services = [other.service for other in self.by_name.values() if other.service]
+        kinds = pool.spec.types
+        served = [
+            f"{service.plan}.{name}"
+            for service in services
+            for name, kind in service.types.items()
+            if kind in kinds
+        ]
+        names = sorted(
+            set(served) or {(pool.spec.names.get(kind) or [plain_type(kind)])[-1] for kind in kinds}
+        )
+        return ", ".join(names[:NAMED_MAX]) + f" and {len(names) - NAMED_MAX} more" * (len(names) > NAMED_MAX)
+
     def _reconcile(self, pool: Pool) -> None:
+        agents = self.agents_of(pool)
         self.supervisors[pool.spec.pool].declare(
             {
                 name: Child(
                     ChildSpec(name, shutdown_s=15.0, start_s=CELL_START_S),
                     CellProcess,
-                    (pool.spec,),
+                    (pool.spec, agents),
                     _ray_options(pool.spec, pool.slots(name)),
                     self.cluster.admit_cell,
                     partial(self._place, pool, name),
@@ -312,12 +334,18 @@ class Pools:
     async def _place(self, pool: Pool, cell: str) -> Mapping[str, Any]:
         if pool.spec.together:
             await self.membership.is_complete.wait()  # Wait until the other cells' nodes are known.
-            return await self.colocation.where(pool.spec)
+            options = await self.colocation.where(pool.spec, partial(self._room_by_processors, pool))
+            node = self.cluster.living.get(self.colocation.last[pool.spec.together], {})
+            return {**options, "resources": {}} if BY_PROCESSORS in node else options
         if home_node := node_of_cell(cell):
             await self.cluster.now()
             if home_node not in self.cluster.living:
                 raise PlatformUnavailable(f"the cell cannot start, since its node {home_node} was lost")
             return on_node(self.cluster.living[home_node]["NodeID"])
+        if self.cluster.is_guest and not (pool.spec.at_control or pool.spec.node):
+            chosen = await self._await_room(pool, cell)
+            if BY_PROCESSORS in self.cluster.living.get(chosen, ()):
+                return self._without_slots(pool, cell, chosen)
         staying = self.staying_nodes()
         nodes = {name: node for name, node in staying.items() if not self.cluster.is_avoided(name)}
         # Leave a pool's only cell to Ray, which packs cells tightly so that nodes can become empty, but avoids no node.
@@ -325,6 +353,83 @@ class Pools:
         if is_left_to_ray or pool.spec.at_control or not (node := self.spreading.choose(pool, cell, nodes)):
             return {}
         return on_node(nodes[node]["NodeID"], soft=True, _spill_on_unavailable=True)
+
+    def _with_room(self, pool: Pool, needs: Mapping[str, float]) -> Nodes:
+        """Return the nodes that have these resources free, without the avoided ones if others remain."""
+        nodes = self.spreading.with_room(pool, needs, self.staying_nodes())
+        return {name: node for name, node in nodes.items() if not self.cluster.is_avoided(name)} or nodes
+
+    def _room_by_processors(self, pool: Pool, needs: Mapping[str, float]) -> str | None:
+        nodes = self._with_room(pool, needs)
+        return max((name for name in nodes if BY_PROCESSORS in nodes[name]), key=CONTROL.__ne__, default=None)
+
+    async def _await_room(self, pool: Pool, cell: str) -> str:
+        """Wait until a node has room for a cell, and return it. Return "" if the cell's start is given up.
+
+        The cell cannot wait in Ray, which would never give it a node that declares no slots. A reservation waits there in its
+        place, so that an autoscaler sees the need.
+        """
+        needs, until = resources_of(pool, pool.slots(cell)), time.monotonic() + CELL_START_S
+
+        def choose() -> str:
+            return self.spreading.choose(pool, cell, self._with_room(pool, needs)) or ""
+
+        if not self.cluster.living:
+            await self.cluster.now()
+        if node := choose():
+            return node
+        reserved = {resource: amount for resource, amount in needs.items() if resource != SLOTS}
+        async with reservation(needs if self.cluster.declares_slots else reserved or needs):
+            while cell in pool.wanted and time.monotonic() < until and not (node := choose()):  # noqa: ASYNC110 - Ray is polled
+                await asyncio.sleep(ROOM_EVERY_S)
+        return node
+
+    def _without_slots(self, pool: Pool, cell: str, node: str) -> Mapping[str, Any]:
+        """Return the Ray options for a cell whose chosen node has its slots from its processors."""
+        if not (pool.spec.cpu or pool.spec.memory_bytes):
+            return {**on_node(self.cluster.living[node]["NodeID"]), "resources": {}}
+        # Other programs may hold that node's processors, so Ray may take any other such node with room, or add one.
+        usable = self._with_room(pool, resources_of(pool, pool.slots(cell)))
+        others = [
+            other["NodeID"]
+            for name, other in self.cluster.living.items()
+            if name not in usable or BY_PROCESSORS not in other
+        ]
+        selector = {"ray.io/node-id": f"!in({','.join(others)})"} if others else None
+        return {"resources": {}, "label_selector": selector}
+
+    async def note_obstacles(self, now: float) -> list[Pool]:
+        """Find out which cells lack a node or are blocked, and tell all callers. Return the pools for which that has changed."""
+        pools, nodes = self.by_name.values(), self.staying_nodes()
+        self._awaited_since = {pool: self._awaited_since.get(pool, now) for pool in pools if pool.awaited()}
+        late = [
+            pool
+            for pool, since in self._awaited_since.items()
+            if now - since >= ASK_RAY_AFTER_S and (pool.spec.cpu or pool.spec.memory_bytes)
+        ]
+        available = await asyncio.to_thread(self.process.host.available) if late else {}
+        has_cells = any(pool.members for pool in pools)
+        blocked = await asyncio.to_thread(NodeReports(self.process.site.fence).blocked) if has_cells else {}
+        changed = []
+        for pool in pools:
+            before, pool.unplaced = pool.obstacle, None
+            pool.blocked_by = next((text for cell, text in blocked.items() if cell in pool.wanted), "")
+            if (cells := pool.awaited()) and now - self._awaited_since.get(pool, now) >= UNPLACED_AFTER_S:
+                usable = {
+                    name: node for name, node in nodes.items() if name == CONTROL or not pool.spec.at_control
+                }
+                free = self.spreading.free(pool, usable)
+                for name, left in free.items() if pool in late else ():
+                    for resource in ("CPU", "memory"):
+                        left[resource] = available.get(nodes[name]["NodeID"], {}).get(resource, 0)  # type: ignore[assignment]  # A `Counter` holds fractions too.
+                needs = resources_of(pool, max(map(pool.slots, cells)))
+                totals = {name: node["Resources"] for name, node in usable.items()}
+                pool.unplaced = missing(self.agents_of(pool), needs, totals, free)
+            if pool.obstacle != before:
+                changed.append(pool)
+        if changed:
+            await self.membership.publish()
+        return changed
 
     def _follow_callers(self) -> bool:
         """Start and stop per-node cells, so that each node with callers has one. Return whether the routing has changed."""
@@ -481,6 +586,13 @@ class Pools:
         self._make_room(now)
         self.spreading.short.clear()
         self._grow_busy(now)
+        for pool in (
+            self.by_name.values() if self.cluster.is_guest and not self.cluster.declares_slots else ()
+        ):
+            if pool.unplaced and pool.unplaced["resource"] == SLOTS:
+                self.spreading.ask_for_node(
+                    pool, nodes
+                )  # No node type may have the slots for which Ray waits.
         is_one_machine = self.cluster.has_room_here and len(nodes) < 2
         if limit > 1:  # Otherwise no pool can use an idle core.
             self._idle_cores.look(now)

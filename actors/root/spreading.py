@@ -30,7 +30,8 @@ from typing import Any
 
 from aip.base.system import idle_cpu_s
 
-from ..nodes.cluster import SLOTS, slots_of
+from ..ipc.paths import CONTROL
+from ..nodes.cluster import BY_PROCESSORS, SLOTS, slots_of
 from ..records.pool import Pool
 from .autoscaler_hints import LINE
 
@@ -112,7 +113,7 @@ class Spreading:
             # Ray ignores a request that it cannot meet completely. The smaller request then follows the larger one.
             room = sum(node_slots("", nodes))
             self.short[f"{LINE}{room}/{pool.spec.pool}"] = room + min(lacking, sum(to_come))
-            self._ask_for_node(pool, nodes)
+            self.ask_for_node(pool, nodes)
         if self._without_room("", nodes):
             return cells
         return min(
@@ -164,13 +165,13 @@ class Spreading:
 
     def _places(self, pool: Pool, nodes: Nodes) -> dict[str, int]:
         """Return how many more of the pool's cells fit on each node."""
-        needs = {resource: amount for resource, amount in _resources(pool, pool.density).items() if amount}
+        needs = resources_of(pool, pool.density)
         return {
             name: max(0, min(int(free[resource] / amount) for resource, amount in needs.items()))
-            for name, free in self._free(pool, nodes).items()
+            for name, free in self.free(pool, nodes).items()
         }
 
-    def _free(self, pool: Pool, nodes: Nodes) -> dict[str, Counter[str]]:
+    def free(self, pool: Pool, nodes: Nodes) -> dict[str, Counter[str]]:
         """Return the resources that the running cells leave on each node that the pool may use."""
         shared = {member.node for member in pool.members.values() if pool.spec.together}
         free: dict[str, Counter[str]] = {
@@ -179,19 +180,27 @@ class Spreading:
         for other in self.pools:
             for cell, member in other.members.items():
                 if member.node in free:
-                    free[member.node].subtract(_resources(other, other.slots(cell)))
+                    free[member.node].subtract(resources_of(other, other.slots(cell)))
         return free
+
+    def with_room(self, pool: Pool, needs: Mapping[str, float], nodes: Nodes) -> Nodes:
+        """Return the nodes on which the running cells leave these resources free."""
+        return {
+            name: nodes[name]
+            for name, free in self.free(pool, nodes).items()
+            if all(free[resource] >= amount for resource, amount in needs.items())
+        }
 
     def choose(self, pool: Pool, cell: str, nodes: Nodes) -> str | None:
         """Choose the node for a cell that is starting, or return None if no node has room."""
         starting = {name for other in self.pools for name in other.wanted - other.members.keys()} - {cell}
         self._chosen = {name: node for name, node in self._chosen.items() if name in starting}
-        if ranked := self._ranked(pool, nodes):
+        if ranked := self._ranked(pool, nodes, pool.slots(cell)):
             self._chosen[cell] = ranked[0][-1]
         return self._chosen.get(cell)
 
-    def _ranked(self, pool: Pool, nodes: Nodes) -> list[tuple[bool, int, str]]:
-        """Rank the nodes with room for a cell, as (all CPUs are busy, number of the pool's cells, node name), best first."""
+    def _ranked(self, pool: Pool, nodes: Nodes, slots: int) -> list[tuple[bool, int, int, str]]:
+        """Rank the nodes with `slots` free, as (all CPUs are busy, the pool's cells there, `_reluctance`, name), best first."""
         used, own, busy = Counter[str](), Counter[str](), Counter[str]()
         for other in self.pools:
             for cell in other.wanted:
@@ -201,9 +210,9 @@ class Spreading:
                 busy[node] += other.busy.get(cell, 0.0) >= BUSY / 2
         processors = _processors(pool.spec.node, nodes)
         return sorted(
-            (busy[name] >= processors.get(name, 1), own[name], name)
+            (busy[name] >= processors.get(name, 1), own[name], _reluctance(name, node), name)
             for name, node in nodes.items()
-            if node["Resources"].get(slots_of(pool.spec.node), 0) - used[name] >= pool.density
+            if node["Resources"].get(slots_of(pool.spec.node), 0) - used[name] >= slots
         )
 
     def grow_busy(self, pools: Collection[Pool], nodes: Nodes, now: float) -> list[Pool]:
@@ -211,16 +220,16 @@ class Spreading:
         self._busy_since = {pool: self._busy_since.get(pool, now) for pool in pools if _is_busy(pool)}
         grown = []
         for pool in [pool for pool, since in self._busy_since.items() if now - since >= BUSY_FOR_S]:
-            has_place = any(not is_full for is_full, _, _ in self._ranked(pool, nodes))
+            has_place = any(not is_full for is_full, *_ in self._ranked(pool, nodes, pool.density))
             if has_place and self.cells_to_add(pool, nodes) > 0:
                 pool.grow(1)
                 grown.append(pool)
                 del self._busy_since[pool]
             else:
-                self._ask_for_node(pool, nodes)
+                self.ask_for_node(pool, nodes)
         return grown
 
-    def _ask_for_node(self, pool: Pool, nodes: Nodes) -> None:
+    def ask_for_node(self, pool: Pool, nodes: Nodes) -> None:
         room = sum(node_slots("", nodes))
         self.short[f"pool/{pool.spec.pool}/{room}"] = room + pool.density
 
@@ -231,14 +240,14 @@ class Spreading:
         if any(pool.emptying for pool in pools):
             return
         for waiting, slots in self._without_room("", nodes):
-            free = self._free(waiting, nodes)
+            free = self.free(waiting, nodes)
             offers = [
                 (free[node][SLOTS] + pool.density, cell, pool)
                 for pool in pools
                 for cell in pool.extra_cells()
                 if pool is not waiting
                 and (node := pool.members[cell].node) in free
-                and nodes[node]["Resources"][SLOTS] >= slots
+                and nodes[node]["Resources"].get(SLOTS, 0) >= slots
             ]
             if offers and slots > max(to_come, default=0):
                 _, cell, pool = max(offers, key=lambda offer: offer[:2])
@@ -253,7 +262,7 @@ class Spreading:
             for pool in self.pools
             if pool.spec.node == kind and not pool.spec.at_control
             for slots in set(map(pool.slots, pool.wanted - pool.members.keys()))
-            if max((free[slots_of(kind)] for free in self._free(pool, nodes).values()), default=0)
+            if max((free[slots_of(kind)] for free in self.free(pool, nodes).values()), default=0)
             < slots
             <= largest
         ]
@@ -278,10 +287,16 @@ def _processors(kind: str, nodes: Nodes) -> dict[str, int]:
     }
 
 
-def _resources(pool: Pool, slots: int) -> dict[str, float]:
+def _reluctance(name: str, node: Mapping[str, Any]) -> int:
+    """Rank nodes that declare slots first, and the head and GPU nodes last. A cell would keep an idle GPU node from ending."""
+    return 0 if BY_PROCESSORS not in node else 1 + (name == CONTROL or "GPU" in node["Resources"])
+
+
+def resources_of(pool: Pool, slots: int) -> dict[str, float]:
     """Return the Ray resources that a cell with these slots reserves."""
     reserved = {"CPU": pool.spec.cpu, "memory": pool.spec.memory_bytes}
-    return reserved if pool.spec.at_control else {**reserved, slots_of(pool.spec.node): slots}
+    reserved[slots_of(pool.spec.node)] = 0 if pool.spec.at_control else slots
+    return {resource: amount for resource, amount in reserved.items() if amount}
 
 
 def _is_busy(pool: Pool) -> bool:

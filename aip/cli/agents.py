@@ -159,10 +159,16 @@ def withdraw(session: Session, agent: str) -> None:
     show_value(session, {"withdrawn": agent}, lambda: session.say(f"{agent} is withdrawn"))
 
 
-@agents.command("show", examples="aip agents show greeter/ada")
+@agents.command(
+    "show",
+    examples="""
+    aip agents show greeter/ada
+    aip agents show shop.order/A17
+    """,
+)
 @click.argument("address", metavar="ADDRESS|DID")
 def show(session: Session, address: str) -> None:
-    """Show an agent: its state, its cell and its capabilities. For an announced agent (a DID), show its card."""
+    """Show an agent: its state, cell, running turns and capabilities. For an announced agent (a DID), show its card."""
     if address.startswith("did:"):
         with session.platform() as platform:
             card = platform.outside_card(address)
@@ -196,10 +202,19 @@ def history(session: Session, address: str, limit: int, **filters: Any) -> None:
 
 def _show_agent(session: Session, agent: Mapping[str, Any], known: Mapping[str, Any]) -> None:
     for key, value in agent.items():
-        if key != "capabilities":
+        if key not in ("capabilities", "turns"):
             session.write(
                 text.line(f"{key:<12} {value if isinstance(value, str) else text.compact_json(value)}")
             )
+    for turn in agent.get("turns", ()):
+        step = turn["step"] and f"in {turn['step']} for {text.duration(turn['step_age_s'])}"
+        parts = (
+            f"{turn['capability']} for {text.duration(turn['age_s'])}",
+            step,
+            turn["where"],
+            turn["transcript"],
+        )
+        session.write(text.line(f"{'turn':<12} {', '.join(filter(None, parts))}"))
     schemas = known.get("capabilities")
     for name in agent.get("capabilities") or ():
         schema = (schemas.get(name) or {}) if isinstance(schemas, Mapping) else {}

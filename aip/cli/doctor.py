@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import resource
 import time
+from contextlib import closing
 from dataclasses import dataclass
 from enum import StrEnum
 
 from aip.actors.launch import ray_head
+from aip.actors.records.platform import read_record
 from aip.actors.retention import growth
 from aip.base.system import (
     SHARED_MEMORY,
     extras,
     lasting_disk,
 )
+from aip.client import connect
 from aip.client.approvals import how_to_raise
 from aip.client.database import DatabaseClient
 from aip.compute.sandbox import DEFAULT, Demand, HostFeature
@@ -49,6 +52,7 @@ SHM_BYTES_MIN = 128 * 2**20
 OPEN_FILES_MIN = 4_096  # Each worker needs three descriptors in the raylet and two in Ray's control store.
 UNGOVERNED_SHOWN = 5
 TWINS_SHOWN = 20
+STATUS_WITHIN_S = 5.0
 PARTS_SHOWN = 8  # How many of the fastest-growing stores are listed.
 # File system types that other machines can write to, named as in the kernel's mount table.
 NETWORK_FILE_SYSTEMS = frozenset(
@@ -80,7 +84,7 @@ def doctor(home: Home) -> list[Finding]:
     except (FromLater, Corrupt) as error:  # The other checks would misread this directory's files.
         return [Finding("home", Status.FAIL, error.message, error.hint)]
     backups = _finding("backups", *check_backups(home, time.time()))
-    return [*database, *examine(gather(home)), backups, *_twins(home)]
+    return [*database, *examine(gather(home)), *_placement(home), backups, *_twins(home)]
 
 
 def _database(home: Home) -> list[Finding]:
@@ -138,6 +142,21 @@ def _database(home: Home) -> list[Finding]:
             "see `aip database inbox`",
         ),
     ]
+
+
+def _placement(home: Home) -> list[Finding]:
+    """Return a finding for each pool of the running platform for whose cell no node has room."""
+    try:
+        if (record := read_record(home)) is None or record.is_embedded:
+            return []
+        with closing(connect(home)) as platform:
+            status = platform.get(platform.orchestrator.status.within(STATUS_WITHIN_S)())
+    except AIPError:
+        return []  # The check `platform` reports one that does not run or answer.
+    findings = [
+        Finding("placement", Status.WARN, lack["problem"], lack["hint"]) for lack in status["unplaced"]
+    ]
+    return findings or [Finding("placement", Status.OK, "no agent waits for room on a node")]
 
 
 def _twins(home: Home) -> list[Finding]:

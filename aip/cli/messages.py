@@ -26,7 +26,7 @@ from .framework.arguments import (
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session
-from .framework.work_lists import message_rows, noting_more
+from .framework.work_lists import message_rows, noting_more, without_key
 from .inbox import confirm, selecting
 from .redo import announce, redo_options, report, take_order
 
@@ -257,6 +257,7 @@ _selecting = option_set(
         "--agent",
         default="",
         metavar="NAME",
+        callback=without_key,
         help="Only those to SERVICE.AGENT, or to any agent of SERVICE.",
     ),
     click.option(

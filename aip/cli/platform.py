@@ -328,8 +328,8 @@ def _end_consoles(session: Session) -> None:
 def status(session: Session) -> None:
     """Show the platform's processes, nodes and runs, and their cost.
 
-    Also shows each service's backlog, slow steps, the supervision tree and the kill orders in force. A node that does not
-    respond is shown with its last values. Exit code 7 if no platform is running.
+    Also shows each service's backlog, slow steps, agents that no node has room for, the supervision tree and the kill orders
+    in force. A node that does not respond is shown with its last values. Exit code 7 if no platform is running.
     """
     with session.platform() as platform:
         report = platform.status()
@@ -362,6 +362,8 @@ def show_status(session: Session, status: Json) -> None:
         session.write(text.line(f"failing  {alert}", text.BLOCK_CHARS_MAX))
     for run, why in (status.get("not_started") or {}).items():
         write("failing", f"{run} has not started, and is tried again: {why}")
+    for lack in status.get("unplaced") or ():
+        session.write(text.line(f"waiting  {lack['problem']} ({lack['hint']})", text.BLOCK_CHARS_MAX))
     for step in (slow := status.get("slow_steps") or ())[:SLOW_STEPS_SHOWN]:
         session.write(text.line(f"slow     {text.slow_step(step)}", text.BLOCK_CHARS_MAX))
     if len(slow) > SLOW_STEPS_SHOWN:

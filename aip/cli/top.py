@@ -1,4 +1,4 @@
-"""`aip top`: shows the platform's runs, cells, agents and open circuit breakers on one screen.
+"""`aip top`: shows the platform's runs, oldest turns, cells, agents and open circuit breakers on one screen.
 
 A sample is a snapshot of all nodes. CPU usage is measured between two samples, so the first sample has none.
 """
@@ -18,6 +18,7 @@ from .framework.arguments import DURATION
 from .framework.command import Command
 from .framework.output import Column, Row, rich_table, write_json
 from .framework.session import Format, Session
+from .framework.work_lists import short_address
 from .run.show import state_style
 from .run.view import read
 
@@ -31,7 +32,8 @@ INTERVAL_S = 2.0
 INTERVAL_S_MIN = 0.2  # At shorter intervals, sampling itself would use too much CPU.
 RUNS_SHOWN_MAX = 20  # The maximum number of runs shown. Each costs one request to its process.
 AGENTS_SHOWN_MAX = 40  # The maximum number of agents shown as text. `-o json` lists all agents.
-MARGIN_LINES = 10  # Lines reserved for titles, headers and the cursor.
+TURNS_SHOWN_MAX = 10  # The maximum number of turns shown as text.
+MARGIN_LINES = 13  # Lines reserved for titles, headers and the cursor.
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +45,7 @@ class Sample:
     cells: list[dict[str, Any]]
     agents: list[dict[str, Any]]
     breakers: list[Row]
+    turns: list[Row]  # Oldest first.
 
     def to_json(self) -> dict[str, Any]:
         return {slot: getattr(self, slot) for slot in self.__slots__}
@@ -61,7 +64,11 @@ SORTS: dict[str, Callable[[Mapping[str, Any]], Any]] = {
 
 def sample(platform: Platform, now_s: float, sort: str, before: Sample | None = None) -> Sample:
     """Take a snapshot of the platform. CPU usage is measured since the earlier sample `before`."""
-    agents = sorted(map(_agent, platform.agents(None)), key=SORTS[sort])
+    views = platform.agents(None)
+    agents = sorted(map(_agent, views), key=SORTS[sort])
+    turns: list[Row] = [
+        {"agent": view["address"], **turn} for view in views for turn in view.get("turns", ())
+    ]
     earlier = {row["cell"]: row for row in before.cells} if before is not None else {}
     return Sample(
         at_s=now_s,
@@ -69,6 +76,7 @@ def sample(platform: Platform, now_s: float, sort: str, before: Sample | None = 
         cells=list(_cells(platform.processes(), agents, earlier)),
         agents=agents,
         breakers=[row for row in platform.breakers() if row.get("state") != "closed"],
+        turns=sorted(turns, key=lambda turn: -turn["age_s"]),
     )
 
 
@@ -165,7 +173,9 @@ def _percent(cost: Mapping[str, Any], last: Mapping[str, Any]) -> Any:
     help="How to sort the agents.",
 )
 def top(session: Session, once: bool, interval_s: float, sort: str) -> None:
-    """Show the platform's runs, cells, agents and open circuit breakers.
+    """Show the platform's runs, oldest turns, cells, agents and open circuit breakers.
+
+    A turn has its age, its open step, and the line at which it waits.
 
     On a terminal, or with `-o ndjson` (one sample per line), the command continues until Ctrl-C; otherwise it prints one
     sample. Exit code 7 if no platform is running.
@@ -231,10 +241,15 @@ class Screen:
         yield Text("  ".join(title), "bold")
         yield from _section(state.runs, RUN_COLUMNS)
         yield from _section(state.breakers, BREAKER_COLUMNS)
+        yield from _section(state.turns[:TURNS_SHOWN_MAX], TURN_COLUMNS)
+        if len(state.turns) > TURNS_SHOWN_MAX:
+            yield Text(f"and {len(state.turns) - TURNS_SHOWN_MAX:,} younger turns", "dim")
         yield from _section(state.cells, CELL_COLUMNS)
         room = AGENTS_SHOWN_MAX
         if self.height is not None:
-            above = len(state.runs) + len(state.cells) + len(state.breakers)
+            above = (
+                len(state.runs) + len(state.cells) + len(state.breakers) + len(state.turns[:TURNS_SHOWN_MAX])
+            )
             room = max(self.height - above - MARGIN_LINES, 3)
         yield from _section(state.agents[:room], AGENT_COLUMNS)
         if len(state.agents) > room:
@@ -277,6 +292,14 @@ BREAKER_COLUMNS = (
     Column("FAILED", lambda row: _as_percent(row.get("failure_percent")), right=True),
     Column("REFUSED", lambda row: row.get("refused", ""), right=True),
     Column("RETRY IN", lambda row: text.duration(row.get("due_in_s")), right=True),
+)
+TURN_COLUMNS = (
+    Column("OLDEST TURNS", lambda row: short_address(row["agent"])),
+    Column("CAPABILITY", lambda row: row["capability"]),
+    Column("AGE", lambda row: text.duration(row["age_s"]), right=True),
+    Column("STEP", lambda row: row["step"]),
+    Column("FOR", lambda row: text.duration(row["step_age_s"]), right=True),
+    Column("AT", lambda row: row["where"]),
 )
 CELL_COLUMNS = (
     Column("CELL", lambda row: row["cell"]),

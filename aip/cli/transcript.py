@@ -144,6 +144,14 @@ class _Page:
 
     def lines(self, found: Json) -> Iterator[str]:
         yield _joined(found["id"], f"{found['agent']}.{found['capability']}", found["state"], *_cost(found))
+        total = found.get("total_usage")
+        if total and total["tokens"] != found["usage"]["tokens"]:
+            label = (
+                "with some of the agents that it called"
+                if found["is_partial"]
+                else "with the agents that it called"
+            )
+            yield _joined(label, *_cost({"usage": total}))
         if found.get("rating"):
             yield text.line(f"rated {found['rating']} {found['comment']}", text.BLOCK_CHARS_MAX)
         where = "/".join(filter(None, (found["run"], found["task"])))

@@ -121,9 +121,12 @@ class Monitor:
         return [agent for agents in self._each_cell(lambda cell: cell.agents(run)) for agent in agents]
 
     def agent(self, address: str) -> AgentView:
+        from ..runtime.addresses import AddressBook
+
         full = address
         with suppress(NotFound):  # An agent that a client process hosts has no deployed version to look up.
             full = self._platform._full(address)
+        full = AddressBook(self._get(self._orchestrator.membership())).own(full)
         # An upgrade may have moved the agent to a newer version, which changes its address.
         full = self._get(self._platform.shard.successors([full]))[0] or full
         for view in self._each_cell(lambda cell: cell.agent(full)):

@@ -2,7 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
+
+
+class TurnView(TypedDict):
+    """A turn that has run for `age_s`.
+
+    `step` is the oldest open step of durable work, such as `effect pay`, and `where` the line of the agent's code at which the
+    turn waits. These two, `message` and `transcript` are "" if there is none.
+    """
+
+    capability: str
+    age_s: float
+    step: str
+    step_age_s: float | None
+    where: str
+    message: str
+    transcript: str
 
 
 class AgentView(TypedDict):
@@ -17,6 +33,7 @@ class AgentView(TypedDict):
     running: list[str]
     run: str
     capabilities: list[str]
+    turns: NotRequired[list[TurnView]]  # The oldest ten. An agent that a client program hosts has none.
 
 
 class BreakerView(TypedDict):

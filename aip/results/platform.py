@@ -41,6 +41,15 @@ class ConsensusStatus(ConsensusSummary):
     sent_bytes: NotRequired[int]
 
 
+class Unplaced(TypedDict):
+    """Agents whose work waits, because no node has room for their cell. `resource` is Ray's name of what is missing."""
+
+    agents: str
+    resource: str
+    problem: str
+    hint: str
+
+
 class PlatformStatus(TypedDict):
     platform_id: str
     since_s: float
@@ -56,6 +65,7 @@ class PlatformStatus(TypedDict):
     slot_markets: dict[str, dict[str, int]]
     active_runs: list[str]
     not_started: dict[str, str]
+    unplaced: list[Unplaced]
     kill_orders: list[dict[str, Any]]
     idle_stop_s: float
     epoch: int

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NotRequired, TypedDict
 
-from .platform import ConsensusSummary, ProcessTree
+from .platform import ConsensusSummary, ProcessTree, Unplaced
 
 
 class ProcessCost(TypedDict):
@@ -89,6 +89,7 @@ class Status(TypedDict):
     checks: list[str]
     kill_orders: list[dict[str, Any]]
     slow_steps: NotRequired[list[SlowStep]]
+    unplaced: NotRequired[list[Unplaced]]
     not_ready: NotRequired[dict[str, str] | None]
     tree: NotRequired[ProcessTree]
     processes: NotRequired[list[ProcessCost]]

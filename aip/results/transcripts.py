@@ -86,6 +86,12 @@ class TranscriptView(TranscriptSummary):
     # Each has `number`, `state`, times, `error`, and `parted`: the step at which it diverged from the earlier records.
     attempts: list[dict[str, Any]]
     steps: list[StepView]
+    total_usage: NotRequired[
+        dict[str, int]
+    ]  # `usage` with that of all called agents, as the console shows it.
+    is_partial: NotRequired[
+        bool
+    ]  # Whether `total_usage` lacks some calls, since they are too many or damaged.
     rating: str  # `good` or `bad` if the turn's person has rated it, or else empty.
     comment: str
     # The ids of the OpenTelemetry trace, the parent span and the conversation, joined by hyphens.

@@ -108,6 +108,8 @@ class Deployed(Protocol):
     def names(self) -> Mapping[str, tuple[str, ...]]: ...
     @property
     def predecessors(self) -> Mapping[str, tuple[str, ...]]: ...
+    @property
+    def obstacles(self) -> Mapping[str, tuple[str, str]]: ...
 
 
 class AddressBook:
@@ -258,6 +260,17 @@ class AddressBook:
         own = self.service_of(given)
         owners = [owner for owner in self._owners.get(given.partition("/")[0], ()) if owner[0] is own]
         return owners[0] if owners and not name_in_plan(given) else (None, "")
+
+    def own(self, address: str) -> str:
+        """Return the own form of a public address or of a twin's. Any other address is returned unchanged."""
+        public = address if served_parts(address)[0] else self.public(address)
+        service, name = self._public.get((project_of(public), public.partition("@")[0]), (None, ""))
+        return service.own_address(name, public.partition("/")[2]) if service else address
+
+    def obstacle(self, address: str) -> tuple[str, str] | None:
+        """Return the problem and its cure if a cell of this agent's type has no node, or is blocked."""
+        service, name = self.served(address, address)
+        return self._membership.obstacles.get(service.types[name] if service else type_of(address))
 
     def owned_types(self) -> set[str]:
         """Return all types whose agents outside of runs are twins."""

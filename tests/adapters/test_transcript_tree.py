@@ -18,7 +18,7 @@ from aip.orchestration.stored_runs.transcript_reader import TranscriptReader, Vi
 from aip.orchestration.stored_runs.transcript_tree import tree
 from aip.runtime.transcripts.files import TranscriptFiles
 from aip.runtime.transcripts.step_log import Log
-from aip.testing import platform, tool_call
+from aip.testing import ScriptedModel, platform, tool_call
 
 
 class Relay(aip.Agent):
@@ -75,6 +75,23 @@ async def test_a_step_that_has_waited_begins_with_its_wait_and_so_does_the_call_
         <= steps["pay"]["first_at_s"]
         == steps["pay"]["approvals"][0]["asked_at_s"]
     )
+
+
+async def test_a_transcript_has_the_total_cost_that_its_tree_shows(tmp_path: Path) -> None:
+    class Asker(aip.LLMAgent):
+        model = "writer"
+
+    class Front(aip.Agent):
+        @aip.capability(durable=True)
+        async def work(self, ctx: aip.Context) -> None:
+            await ctx.call("asker/a", "ask", {"prompt": "Is it so?"})
+
+    async with platform(Front, Asker, ScriptedModel("writer", "It is.")) as running:
+        await running.call("front/a", "work")
+    front, reader = filed(tmp_path, running)[0].work.id, TranscriptReader(tmp_path)
+    shown = reader.transcript(front)
+    assert shown["total_usage"] == tree(reader, front)["total_usage"]
+    assert shown["total_usage"]["tokens"] > shown["usage"]["tokens"] == 0
 
 
 async def test_the_tree_follows_calls_until_permissions_damage_or_limits_stop_it(

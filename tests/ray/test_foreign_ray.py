@@ -14,14 +14,14 @@ from pathlib import Path
 
 import psutil
 import pytest
-from ray_kit import AGENTS, until
+from ray_kit import AGENTS, CommandLine, until
 
-from aip.actors.launch import external_ray, launcher, ray_head
+from aip.actors.launch import external_ray, launcher, local_nodes, ray_head
 from aip.actors.records.platform import PORT_FILE, read_record
 from aip.actors.records.processes import is_alive, owned_processes
 from aip.cli import doctor
 from aip.client import connect
-from aip.errors import PlatformUnavailable
+from aip.errors import AgentLost, DeadlineExceeded, PlatformUnavailable
 from aip.operations.cluster.node import NO_REPORTS
 from aip.storage.settings import Home
 
@@ -41,7 +41,8 @@ outputs: {run: "${{ tasks.ask.output.view.run }}"}
 class Administrator:
     """Somebody who starts a Ray as the manual says, and has an actor of his own there."""
 
-    def __init__(self) -> None:
+    def __init__(self, resources: str = '{"agent_slots": 5000}', **variables: str) -> None:
+        self.resources = resources
         self.folder = Path(tempfile.mkdtemp(prefix="ray-", dir="/tmp"))
         token = self.folder / "token"
         token.write_text(TOKEN)
@@ -52,6 +53,7 @@ class Administrator:
             "RAY_AUTH_TOKEN_PATH": str(token),
             **NO_REPORTS,
             "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",
+            **variables,
         }
         for _ in range(3):  # Ray gives itself 30 s for a start, which on a busy machine is not enough.
             self._start()
@@ -65,7 +67,7 @@ class Administrator:
         command += [f"--port={self.port}", f"--temp-dir={self.folder}/{self.port}", "--num-cpus=2"]
         command += ["--include-dashboard=false", "--include-log-monitor=false"]
         command += [f"--ray-client-server-port={ray_head.free_port()}"]
-        command += [f"--object-store-memory={100 * 2**20}", '--resources={"agent_slots": 5000}']
+        command += [f"--object-store-memory={100 * 2**20}", f"--resources={self.resources}"]
         self.head = subprocess.Popen(
             command,
             env=self.environment,
@@ -187,6 +189,96 @@ def test_a_platform_comes_works_and_goes_and_ray_stays(
     assert administrator.head.poll() is None
     assert administrator.drive("print(ray.get(ray.get_actor('theirs').pid.remote()))") == theirs
     assert Path(administrator.environment["RAY_AUTH_TOKEN_PATH"]).read_text() == TOKEN
+
+
+OFFICE = """
+import asyncio, time
+
+import aip, ray
+
+
+class Clerk(aip.Agent):
+    @aip.capability
+    async def where(self, wait_s: float = 0) -> list:
+        await asyncio.sleep(wait_s)
+        context = ray.get_runtime_context()
+        return [context.get_node_id(), context.get_assigned_resources()]
+
+    @aip.capability
+    async def block(self) -> None:
+        time.sleep(600)
+"""
+HOLD_PROCESSORS = """
+@ray.remote(num_cpus=2, lifetime="detached", name="busy")
+class Busy:
+    def is_up(self):
+        return True
+print(ray.get(Busy.remote().is_up.remote()))
+"""
+
+
+@pytest.fixture
+def plain_ray() -> Iterator[Administrator]:
+    administrator = Administrator("{}", RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0")  # This keeps Ray on loopback.
+    yield administrator
+    administrator.leave()
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+def test_agents_run_on_a_ray_without_slots_and_what_they_lack_is_named(
+    plain_ray: Administrator, home: Home, tmp_path: Path
+) -> None:
+    """N12: another program holds all processors, a cell is too large for the head, and an agent blocks its loop."""
+
+    def serve(name: str, agent: str = "", more: str = "") -> str:
+        (folder := tmp_path / name).mkdir()
+        (folder / "office.py").write_text(f"{OFFICE}# {name}\n")
+        head = f"apiVersion: aip/v3\nkind: Plan\nmetadata: {{name: {name}}}\n{more}\n"
+        (folder / "plan.yaml").write_text(f"{head}agents: {{clerk: {{use: 'office:Clerk', {agent}}}}}")
+        return platform.submit(folder / "plan.yaml", {})
+
+    def is_named(run: str, name: str, resource: str) -> None:
+        (lack,) = until(lambda: platform.status()["unplaced"])
+        assert (lack["agents"], lack["resource"]) == (f"{name}.clerk", resource)
+        with pytest.raises(DeadlineExceeded, match=f"Ray's resource {resource}"):
+            platform.call(f"{name}.clerk/a", "where", timeout_s=2)
+        assert lack["problem"] in aip("status")
+        assert [finding.text for finding in doctor._placement(home)] == [lack["problem"]]
+        assert "cannot place" in until(lambda: platform.run(run).get("slots"))["problem"]
+
+    def in_rays_logs(text: str) -> bool:
+        logs = plain_ray.folder.glob("*/session_2*/logs/worker-*")
+        return any(text in path.read_text() for path in logs)
+
+    home.root.mkdir(mode=0o700)
+    (home.root / "aip.yaml").write_text("limits: {loop_fatal_s: 12}")
+    aip = CommandLine(home)
+    assert plain_ray.drive(HOLD_PROCESSORS) == "True"
+    with connect(home, start=True, options=ray_head.LaunchOptions(address=plain_ray.address)) as platform:
+        serve("office", more="slow_step: 1s")
+        head, reserved = platform.call("office.clerk/a", "where", {"wait_s": 4}, timeout_s=120)
+        assert reserved == {}
+        until(lambda: in_rays_logs("has run where for"))
+        assert in_rays_logs(" office.clerk\n"), "Ray has this name of the cell for its dashboard"
+
+        is_named(serve("heavy", "resources: {cpu: 1}"), "heavy", "CPU")
+        plain_ray.drive("ray.kill(ray.get_actor('busy'))")
+        assert platform.call("heavy.clerk/a", "where", timeout_s=120) == [head, {"CPU": 1.0}]
+        until(lambda: not platform.status()["unplaced"])
+
+        is_named(serve("dense", "density: 5000"), "dense", "agent_slots")
+        asked = "from aip.actors.root.autoscaler_hints import _standing; print([*map(list, _standing())])"
+        assert until(lambda: plain_ray.drive(asked).count("CPU")) == 5, (
+            "three processors beside the head's two"
+        )
+        (worker,) = local_nodes.start(platform.record, ray_head.LaunchOptions(num_cpus=4, slots_per_node=0))
+        assert platform.call("dense.clerk/a", "where", timeout_s=120) == [worker.node_id, {}]
+
+        serve("joint", more="together: true")
+        assert platform.call("joint.clerk/a", "where", timeout_s=120) == [worker.node_id, {}]
+        with pytest.raises(AgentLost, match=r"clerk blocks its cell's loop at office\.py:16"):
+            platform.call("joint.clerk/a", "block", timeout_s=120)
 
 
 @pytest.mark.nightly

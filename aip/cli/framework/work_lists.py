@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...base.ids import key_as_written, name_in_plan, plain_type
+from ...base.ids import is_channel, key_as_written, name_in_plan, plain_type
+from ...errors import UsageError
 from .session import Json, Session
 
 if TYPE_CHECKING:
@@ -22,6 +24,16 @@ def message_rows(platform: PlatformAPI, most: int, before: str = "", **filters: 
         yield from rows
         if not before:
             return
+
+
+def without_key(_: object, __: object, agent: str) -> str:
+    """Refuse an address in an `--agent` whose list has no keys. It would match nothing, as if that agent had no such work."""
+    if "/" in agent and not is_channel(agent):
+        raise UsageError(
+            f"--agent takes no key here: {agent!r}",
+            hint=f"`aip inbox list --agent {shlex.quote(agent)}` selects one agent, as do the inbox's other commands",
+        )
+    return agent
 
 
 def noting_more(session: Session, rows: Iterable[Json]) -> Iterator[Json]:

@@ -19,6 +19,7 @@ from ..framework.arguments import KEY_VALUE, RUN_OR_TASK, RunAddress
 from ..framework.command import Command
 from ..framework.output import show_rows, show_value
 from ..framework.session import Format, Json, Session, person
+from ..framework.work_lists import without_key
 from .view import check_task
 
 if TYPE_CHECKING:
@@ -74,7 +75,9 @@ IDS_SHOWN = 5  # The maximum number of ids printed for a group of failed message
 @click.option(
     "--kind", "kinds", type=click.Choice(KINDS), multiple=True, help="List only this kind; repeatable."
 )
-@click.option("--agent", default="", metavar="NAME", help="List only the waits of this agent.")
+@click.option(
+    "--agent", default="", metavar="NAME", callback=without_key, help="List only the waits of this agent."
+)
 @click.option(
     "--limit", type=click.IntRange(min=1), help="List only the first so many (default: 100, and all with -o)."
 )

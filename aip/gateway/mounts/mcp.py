@@ -35,11 +35,14 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from aip.actors.ipc.platform_keys import request_state_key
 from aip.actors.records.name_resolution import unknown
 
-from ...base.ids import ANY, escaped
+from ...base.ids import ANY, escaped, key_as_written
+from ...base.principals import is_same
 from ...client.api.caller import Caller
-from ...errors import UsageError, to_record
+from ...errors import Denied, UsageError, to_record
 from ...governance.projects import Role
 from ...protocols.bodies import check_envelope
+from ...runtime.guard.conversations import conversation_owner
+from ...runtime.state.owners import declared_owner
 from ...runtime.turns.caller_log import LogReader
 from ...storage.settings import DEFAULT_LIMITS, VERSION
 from ..service import Service, allowed
@@ -101,6 +104,9 @@ class CallersAgents:
         if record is None:
             raise unknown(name)  # The type was removed after the tools were listed.
         target = f"{record.name}/{key}"
+        owner = declared_owner(record.manifest.get("belongs_to", ""), key_as_written(target))
+        if owner and not is_same(owner, self.caller.person) and not conversation_owner(target):
+            raise Denied(f"{name}/{key} belongs to another person", hint="name your own key, or leave it out")
         if key == ANY:
             target = await self._service.agent_for_key(
                 self.caller, record, capability, dict(arguments), answers.key

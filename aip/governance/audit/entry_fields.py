@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from ...base.ids import escaped
+from ...base.ids import escaped, name_in_plan
 from ...runtime.turns.audit_note import PREFIX
 from ...runtime.work_filter import AgentPattern
 
@@ -73,7 +73,11 @@ def names_agent(address: str, wanted: str) -> bool:
     if same_kind and (not slash or key == wanted_key):
         return True
     # A short address also means the agent under the address that it has within its service.
-    return "@" not in wanted_kind and bool((short := AgentPattern.of(wanted)).key) and short.fits(address)
+    if "@" in wanted_kind or not (short := AgentPattern.of(wanted)).key:
+        return False
+    # That address has the run in place of the service, and an entry does not say which service a run was.
+    is_own = wanted_kind.partition(".")[2] == name_in_plan(address) != ""
+    return (short._replace(name="") if is_own else short).fits(address)
 
 
 def tenant_of(entry: Entry) -> str:

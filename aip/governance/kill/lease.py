@@ -110,6 +110,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     # False on the control node, which holds the authoritative kill orders and needs no lease.
     has_lease: bool = True
     ahead_s: float = 0.0  # How far the node's wall clock is ahead of the platform's time.
+    blocked: dict[str, str] = {}  # The agent and line that have long blocked each of these cells.
 
 
 class Renewal(msgspec.Struct, frozen=True, array_like=True):

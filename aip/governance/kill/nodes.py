@@ -103,6 +103,10 @@ class NodeReports:
         ahead = {node.name: node.census.ahead_s for node in self.nodes() if node.reachable}
         return {name: ahead_s for name, ahead_s in ahead.items() if abs(ahead_s) > OFF_S_TOLD}
 
+    def blocked(self) -> dict[str, str]:
+        """Return the agent and line that have long blocked a cell, by the cell's name."""
+        return {cell: text for node in self.nodes() for cell, text in node.census.blocked.items()}
+
     def _node(self, name: str) -> Node | None:
         try:
             with (self._folder / name).open("rb") as file:
@@ -124,5 +128,5 @@ def _row(node: Node | None, is_in_ray: bool) -> dict[str, Any]:
         return {"state": str(NodeState.EMPTY)}
     state = NodeState.ANSWERS if node.reachable else NodeState.SILENT if is_in_ray else NodeState.LOST
     report = msgspec.to_builtins(node.census)
-    del report["has_lease"]
+    del report["has_lease"], report["blocked"]
     return {"state": str(state), "heard_s": round(node.silent_s, 3), "lease": node.lease, **report}

@@ -51,6 +51,7 @@ _UNTIL_RAYLET_ENDS = (
     'until raylet=$(grep -ls "(raylet) . $! " /proc/[0-9]*/stat) || [ ! -d /proc/$! ]; do sleep 1; done; '
     'while [ -e "$raylet" -a -d /proc/$! ]; do sleep 1; done'
 )
+IMAGE_ENVIRONMENT = "/opt/aip"  # The Python environment in the image of configs/Dockerfile.
 # The folder on each node for Ray's auth token and TLS certificates. `ray up` copies it there with rsync over ssh.
 SECRETS = "~/.aip/ray"
 REDIS_PASSWORD = "redis_password"  # noqa: S105  # A file in SECRETS, if Redis needs a password.
@@ -69,8 +70,8 @@ def environment(spec: ClusterSpec) -> dict[str, str]:
         **OPEN_METRICS,
         **ENDED_KEPT,
     }
-    if spec.environment:
-        variables["PATH"] = f"{spec.environment.replace('~', '$HOME')}/bin:$PATH"
+    # A login shell reads /etc/profile, which on Debian replaces the PATH that an image has set.
+    variables["PATH"] = f"{spec.environment.replace('~', '$HOME') or IMAGE_ENVIRONMENT}/bin:$PATH"
     if spec.tls:
         variables |= {
             "RAY_USE_TLS": "1",

@@ -177,7 +177,12 @@ class TranscriptReader:
 
     def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
         """Return the view of a transcript. Raises `NotFound` if it does not exist or the viewer may not read it."""
-        return self.view(self.readable(id), whole=whole)
+        from .transcript_tree import tree_of  # That module imports this one.
+
+        shown = self.view(log := self.readable(id), whole=whole)
+        tree = tree_of(self, log, dict(shown))
+        shown["total_usage"], shown["is_partial"] = tree["total_usage"], tree["is_partial"]
+        return shown
 
     def readable(self, id: str) -> Log:
         """Return a transcript as `log` does, but raise `NotFound` instead of returning None."""

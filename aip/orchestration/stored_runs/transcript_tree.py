@@ -26,8 +26,11 @@ AGENTS_DEEP_MAX = 32
 def tree(reader: TranscriptReader, id: str) -> Json:
     """Return a transcript's view with its `steps` in depth-first order, across called agents. Raises `NotFound`."""
     log = reader.readable(id)
-    view: Json = dict(reader.view(log))
-    walk = _TreeWalker(reader, id)
+    return tree_of(reader, log, dict(reader.view(log)))
+
+
+def tree_of(reader: TranscriptReader, log: Log, view: Json) -> Json:
+    walk = _TreeWalker(reader, log.work.id)
     steps = list(walk.steps(log, view, 0, 0))
     above: list[Json] = []
     total = dict.fromkeys(UNITS, 0)

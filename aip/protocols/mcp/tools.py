@@ -37,7 +37,7 @@ from mcp_types import (
 from ...base.formats.json_texts import read_texts
 from ...errors import AIPError, InvalidPayload, NotFound, UnknownCapability
 from ...models.input.model_tools import DOC_CHARS_MAX, TOOLS_MAX, error_text, result_text, text_and_pictures
-from . import long_runs, waiting_calls
+from . import agent_keys, long_runs, waiting_calls
 from .listing import PAGE_BYTES_MAX, Manifest, MappedCall, address, kind_of, named, offered, page, whole_names
 from .schemas import Output, as_json, published
 from .untrusted import RESULT_PARTS_MAX, clean
@@ -107,21 +107,29 @@ class AgentTools:
                     agent, capability = _word(arguments, "agent"), _word(arguments, "capability")
                     manifest = self._manifest(agent)
                     output = _answers(manifest["capabilities"].get(capability, {}))
-                    inner, key = self._arguments(manifest, capability, inner)
-                    return MappedCall(address(agent), capability, inner, output=output, key=key)
+                    agent, inner, key = self._arguments(agent, manifest, capability, inner)
+                    return MappedCall(agent, capability, inner, output=output, key=key)
         elif (offer := self._offers.get(name)) is not None:
-            inner, key = self._arguments(self._manifests[offer.agent], offer.capability, arguments)
-            return MappedCall(address(offer.agent), offer.capability, inner, offer.wraps, offer.output, key)
+            agent, inner, key = self._arguments(
+                offer.agent, self._manifests[offer.agent], offer.capability, arguments
+            )
+            return MappedCall(agent, offer.capability, inner, offer.wraps, offer.output, key)
         raise UnknownCapability(f"there is no tool {clean(name, 100)!r}", hint="list the tools again")
 
     def _arguments(
-        self, manifest: Manifest, capability: str, given: Mapping[str, Any]
-    ) -> tuple[dict[str, Any], str]:
-        """Split a client's arguments (`given`) into those for the agent, and the idempotency key in `wait_for_call` or ""."""
+        self, agent: str, manifest: Manifest, capability: str, given: Mapping[str, Any]
+    ) -> tuple[str, dict[str, Any], str]:
+        """Split a client's arguments into the agent's address, its own arguments, and the key in `wait_for_call` or ""."""
         takes = manifest["capabilities"].get(capability, {}).get("input") or _OPEN
         given, key = waiting_calls.split(given, takes)
+        if agent_keys.has_argument(agent, manifest, takes):
+            agent, given = agent_keys.split(agent, given)
         read = read_texts(given, takes)
-        return long_runs.with_wait(read, self._wait_s) if _waits(manifest, takes) else read, key
+        return (
+            address(agent),
+            long_runs.with_wait(read, self._wait_s) if _waits(manifest, takes) else read,
+            key,
+        )
 
     def _manifest(self, agent: str) -> Manifest:
         manifest = self._manifests.get(agent.partition("/")[0])
@@ -159,11 +167,14 @@ def _with_tools(manifest: Manifest) -> Manifest:
 def _offer(name: str, agent: str, capability: str, manifest: Manifest) -> _Offer:
     spec = manifest["capabilities"][capability]
     gives, wraps = _output(published(spec.get("output") or {}))
+    takes = _takes(manifest, spec)
     tool = Tool(
         name=name,
         title=f"{agent}.{capability}",
         description=clean(spec.get("doc") or manifest.get("doc") or capability, DOC_CHARS_MAX),
-        input_schema=_takes(manifest, spec),
+        input_schema=agent_keys.with_argument(takes)
+        if agent_keys.has_argument(agent, manifest, takes)
+        else takes,
         output_schema=gives,
     )
     return _Offer(tool, agent, capability, wraps, _answers(spec))

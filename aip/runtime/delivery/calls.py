@@ -162,9 +162,18 @@ class OpenCalls:
     def fail(self, call_id: str, error: AIPError) -> None:
         call = self._calls.pop(call_id, None)
         if call is not None and not call.future.done():
-            call.future.set_exception(error)
+            call.future.set_exception(self._explained(error, call.envelope.recipient))
             if call.wake is not None:
                 call.wake.set()
+
+    def _explained(self, error: AIPError, recipient: str) -> AIPError:
+        """Add its known cause to the error of a call that got no answer, unless a cell on its way has done so."""
+        if type(error) not in (AgentLost, DeadlineExceeded):
+            return error
+        cause, hint = self._locator.addresses.obstacle(recipient) or ("", "")
+        if cause in error.message:
+            return error
+        return type(error)(f"{error.message}; {cause}", hint=hint, **error.details)
 
     def apply_reply(self, call: PendingCall, reply: Reply) -> None:
         if reply.error is not None:

@@ -91,6 +91,8 @@ class Membership(msgspec.Struct, frozen=True):
     is_closed: bool = False  # Whether new work is refused, because it could not be journaled or audited.
     local: dict[str, dict[str, str]] = {}  # node -> stateless agent type -> the cell for callers on that node
     services: tuple[Service, ...] = ()
+    # For each agent type whose cell has no node or is blocked: the cause, and its cure.
+    obstacles: dict[str, tuple[str, str]] = {}
 
     def cells(self) -> Iterator[CellRecord]:
         for cells in self.pools.values():

@@ -274,6 +274,13 @@ class Recorder:
         """Return the slot of a step that runs a function."""
         return self._lanes.parents[asked.origin.serial]
 
+    def open_step(self) -> StepBegun | None:
+        """Return the oldest running step that is not waiting for a step within it."""
+        slots = [slot for lane in self._lanes for slot in lane.slots if slot.begun]
+        outer = {slot.lane.parent for slot in slots}
+        begun = (slot.begun for slot in slots if slot.begun and slot not in outer)
+        return min(begun, key=lambda step: step.at_s, default=None)
+
     def note_running(self, asked: StepRequest) -> None:
         """Record the start of a slow step now, instead of together with its outcome."""
         if not (slot := self.slot_of(asked)).is_written:

@@ -19,7 +19,7 @@ from hypothesis import given, strategies as st
 
 from aip.errors import NotFound, UsageError
 from aip.operations.cluster import problems_of, ray_up, read, render, warnings_of
-from aip.operations.cluster.node import environment, setup_commands, worker_start
+from aip.operations.cluster.node import IMAGE_ENVIRONMENT, environment, setup_commands, worker_start
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 IMAGE = "registry.example.com/aip:0.1.0"
@@ -222,6 +222,35 @@ def test_a_login_shell_of_a_node_knows_what_ray_needs(tmp_path: Path) -> None:
     }
     assert {name: found.get(name) for name in wanted} == wanted
     assert (tmp_path / ".bashrc").read_text().count("cluster.env") == 1
+
+
+@pytest.mark.parametrize("name", [name for name in SOURCES if name.startswith("ray-up")])
+def test_rays_login_shell_finds_the_programs_of_aip(name: str, tmp_path: Path) -> None:
+    """Ray's wrapper reads /etc/profile, which may replace the PATH of the image. A folder stands in for /opt/aip."""
+    from ray.autoscaler._private.command_runner import _with_interactive
+
+    assert f"ENV PATH={IMAGE_ENVIRONMENT}/bin:" in (CONFIGS / "Dockerfile").read_text()
+    config, ran = yaml.safe_load((CONFIGS / name).read_text()), tmp_path / "ran"
+    (programs := tmp_path / "aip" / "bin").mkdir(parents=True)
+    for program in "python", "ray":
+        (programs / program).write_text(f'#!/bin/sh\necho "{program} $1 $RAY_AUTH_MODE" >>{ran}\n')
+        (programs / program).chmod(0o700)
+    # The head's start is left out, since it first tries this machine's port 6379.
+    for command in [*config["setup_commands"], *config["head_setup_commands"], "ray --version"]:
+        words = _with_interactive(command.replace(IMAGE_ENVIRONMENT, str(programs.parent)))
+        checked = _with_interactive(
+            f"test $(command -v {command.split()[0]}) = {programs}/{command.split()[0]}"
+        )
+        for line in [checked] * command.startswith(("python", "ray")) + [words]:
+            subprocess.run(
+                ["sh", "-c", " ".join(line)],
+                env={"HOME": str(tmp_path), "PATH": f"{programs}:/usr/bin:/bin"},
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                start_new_session=True,
+                check=True,
+            )
+    assert {"python -m token", "ray --version token"} <= set(ran.read_text().splitlines())
 
 
 # The size of a cluster of given hosts ----------------------------------------------------------------------------------
