@@ -408,8 +408,10 @@ class Pools:
             if now - since >= ASK_RAY_AFTER_S and (pool.spec.cpu or pool.spec.memory_bytes)
         ]
         available = await asyncio.to_thread(self.process.host.available) if late else {}
-        has_cells = any(pool.members for pool in pools)
-        blocked = await asyncio.to_thread(NodeReports(self.process.site.fence).blocked) if has_cells else {}
+        blocked: dict[str, str] = {}
+        if any(pool.members for pool in pools):
+            with contextlib.suppress(OSError):  # The next look reads the reports again.
+                blocked = await asyncio.to_thread(NodeReports(self.process.site.fence).blocked)
         changed = []
         for pool in pools:
             before, pool.unplaced = pool.obstacle, None
@@ -586,13 +588,11 @@ class Pools:
         self._make_room(now)
         self.spreading.short.clear()
         self._grow_busy(now)
-        for pool in (
-            self.by_name.values() if self.cluster.is_guest and not self.cluster.declares_slots else ()
-        ):
-            if pool.unplaced and pool.unplaced["resource"] == SLOTS:
-                self.spreading.ask_for_node(
-                    pool, nodes
-                )  # No node type may have the slots for which Ray waits.
+        # If no type of node declares slots, a reservation that waits for them adds no node.
+        lacks_processors = self.cluster.is_guest and not self.cluster.declares_slots
+        for pool in self.by_name.values():
+            if lacks_processors and pool.unplaced and pool.unplaced["resource"] == SLOTS:
+                self.spreading.ask_for_node(pool, nodes)
         is_one_machine = self.cluster.has_room_here and len(nodes) < 2
         if limit > 1:  # Otherwise no pool can use an idle core.
             self._idle_cores.look(now)

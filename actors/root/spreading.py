@@ -23,7 +23,7 @@ new cell helps only later turns.
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -201,11 +201,11 @@ class Spreading:
 
     def _ranked(self, pool: Pool, nodes: Nodes, slots: int) -> list[tuple[bool, int, int, str]]:
         """Rank the nodes with `slots` free, as (all CPUs are busy, the pool's cells there, `_reluctance`, name), best first."""
-        used, own, busy = Counter[str](), Counter[str](), Counter[str]()
+        used, own, busy = defaultdict[str, float](float), Counter[str](), Counter[str]()
         for other in self.pools:
             for cell in other.wanted:
                 node = other.members[cell].node if cell in other.members else self._chosen.get(cell, "")
-                used[node] += 0 if other.spec.at_control else other.slots(cell)
+                used[node] += resources_of(other, other.slots(cell)).get(slots_of(pool.spec.node), 0)
                 own[node] += other is pool
                 busy[node] += other.busy.get(cell, 0.0) >= BUSY / 2
         processors = _processors(pool.spec.node, nodes)

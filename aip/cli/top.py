@@ -173,9 +173,9 @@ def _percent(cost: Mapping[str, Any], last: Mapping[str, Any]) -> Any:
     help="How to sort the agents.",
 )
 def top(session: Session, once: bool, interval_s: float, sort: str) -> None:
-    """Show the platform's runs, oldest turns, cells, agents and open circuit breakers.
+    """Show the platform's runs, cells, agents and open circuit breakers.
 
-    A turn has its age, its open step, and the line at which it waits.
+    The oldest turns are listed with their age, their open step, and the line at which they wait.
 
     On a terminal, or with `-o ndjson` (one sample per line), the command continues until Ctrl-C; otherwise it prints one
     sample. Exit code 7 if no platform is running.

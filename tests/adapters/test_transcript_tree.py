@@ -1,6 +1,7 @@
 """W11: a turn's tree has the steps of nested agents, as far as its viewer may read them."""
 
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from test_approvals_and_handoffs import PAYER
 import aip
 from aip.adapters import openai_agents
 from aip.errors import NotFound
+from aip.models.meter import Usage
 from aip.orchestration.stored_runs import transcript_tree
 from aip.orchestration.stored_runs.transcript_reader import TranscriptReader, Viewer
 from aip.orchestration.stored_runs.transcript_tree import tree
@@ -77,7 +79,11 @@ async def test_a_step_that_has_waited_begins_with_its_wait_and_so_does_the_call_
     )
 
 
-async def test_a_transcript_has_the_total_cost_that_its_tree_shows(tmp_path: Path) -> None:
+async def test_a_transcript_has_the_total_cost_that_its_tree_shows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aip.models.scripted.Usage", partial(Usage, input_tokens=7))
+
     class Asker(aip.LLMAgent):
         model = "writer"
 

@@ -193,7 +193,7 @@ def test_top_prints_once_in_a_pipe(words: str, typed: Type) -> None:
 
 def test_top_as_json_is_one_document_with_every_agent(typed: Type) -> None:
     found = json.loads(typed("top -o json --sort turns").stdout)
-    assert set(found) == {"at_s", "runs", "cells", "agents", "breakers"}
+    assert set(found) == {"at_s", "runs", "cells", "agents", "breakers", "turns"}
     assert found["agents"][0]["address"] == "a/1"
 
 

@@ -177,7 +177,7 @@ class TranscriptReader:
 
     def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
         """Return the view of a transcript. Raises `NotFound` if it does not exist or the viewer may not read it."""
-        from .transcript_tree import tree_of  # That module imports this one.
+        from .transcript_tree import tree_of  # Imported late: a list of transcripts needs no tree.
 
         shown = self.view(log := self.readable(id), whole=whole)
         tree = tree_of(self, log, dict(shown))

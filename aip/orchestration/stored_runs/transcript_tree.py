@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from typing import Protocol
 
 from ...errors import Corrupt, InvalidPayload
+from ...results.transcripts import TranscriptView
 from ...runtime.transcripts.step_log import Log
 from ...runtime.transcripts.transcript import StepBegun, Transcript, Work, decode_entry, party, work_id
-from .transcript_reader import TranscriptReader
 from .transcript_view import UNITS, WAIT_CODES, Json
 
 # The tree includes no further called agents after this many transcript lookups, or after reading `BYTES_MAX` bytes.
@@ -23,13 +24,21 @@ BYTES_MAX = 16 * 2**20
 AGENTS_DEEP_MAX = 32
 
 
-def tree(reader: TranscriptReader, id: str) -> Json:
+class Reader(Protocol):
+    """The part of a `TranscriptReader` that a tree needs."""
+
+    def readable(self, id: str, /) -> Log: ...
+    def log(self, id: str, /) -> Log | None: ...
+    def view(self, log: Log, /) -> TranscriptView: ...
+
+
+def tree(reader: Reader, id: str) -> Json:
     """Return a transcript's view with its `steps` in depth-first order, across called agents. Raises `NotFound`."""
     log = reader.readable(id)
     return tree_of(reader, log, dict(reader.view(log)))
 
 
-def tree_of(reader: TranscriptReader, log: Log, view: Json) -> Json:
+def tree_of(reader: Reader, log: Log, view: Json) -> Json:
     walk = _TreeWalker(reader, log.work.id)
     steps = list(walk.steps(log, view, 0, 0))
     above: list[Json] = []
@@ -48,7 +57,7 @@ def tree_of(reader: TranscriptReader, log: Log, view: Json) -> Json:
 
 
 class _TreeWalker:
-    def __init__(self, reader: TranscriptReader, id: str) -> None:
+    def __init__(self, reader: Reader, id: str) -> None:
         self.is_partial = False
         self._reader = reader
         # The ids of the visited transcripts. A call that was repeated has only one transcript, which must be counted once.
