@@ -83,7 +83,7 @@ class BrokerRequests:
             enough = len(rows) + limit + 1  # One more row shows that the page is not the last.
             for number, message in enumerate(listing.candidates(messages.accepted(), before), 1):
                 if message.id in messages and fits(*(entry := messages.get(message.id))):
-                    rows.append(views.listed(*entry))
+                    rows.append(views.listed_with_cause(*entry, message.id in messages.dead_letters))
                     if len(rows) == enough:
                         break
                 if number % TESTED_AT_ONCE == 0:

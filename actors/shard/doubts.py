@@ -301,7 +301,11 @@ class ShardDoubts:
             table.decide_resolve(id, happened, result)
             doubt = table.doubts[id]
             detail = doubt.audited() | {"by": by}
-            verdict = {"happened": happened, "comment": comment[:COMMENT_CHARS_MAX]}
+            verdict: dict[str, Any] = {"happened": happened, "comment": comment[:COMMENT_CHARS_MAX]}
+            # The closed doubt keeps none of these, and the history of decisions needs them.
+            verdict["arguments"] = doubt.says or doubt.given
+            verdict["approvers"] = list(doubt.resolvers or doubt.approvers)
+            verdict["is_private"] = doubt.is_private
             data = (result.result or codec.NIL) if isinstance(result, Verdict) else codec.encode(result)
             verdict["result_sha256"] = hashlib.sha256(data).hexdigest()
             await feed.record("effect.resolved", doubt.agent, detail | verdict)

@@ -65,7 +65,7 @@ def is_of_message(id: str) -> bool:
 def waiting(platform: Connection, reader: Reader, query: WaitQuery) -> WaitPage:
     """Return one page of the waiting work that the reader may see."""
     is_member, kinds = reader.sees in ("all", "shared"), set(query.kinds)
-    is_approver = _approver_check(platform.home, reader.person, reader.role)
+    is_approver = approver_check(platform.home, reader.person, reader.role)
     of_messages, rows, pages = "agents" in reader.scopes, list["ApprovalRow"](), list["WaitPage"]()
     # An approver must ask for effects in doubt and for held work, since released programs put an approve button on each row of
     # the usual list. An application's console knows all kinds.
@@ -209,7 +209,7 @@ def _of_runs(
         run for run in runs if not (may_be_held and hold_of_run(platform.home, run["run"]).holds_run(run))
     )
     is_of_owner = is_owner(_owner(platform.home, reader.role), reader.person, reader.role)
-    check_for = cache(partial(_approver_check, platform.home, reader.person, reader.role))
+    check_for = cache(partial(approver_check, platform.home, reader.person, reader.role))
     rows = [row for run in moving for row in of_run(run, reader.person, check_for, budgets, is_of_owner)]
     for row in rows:
         if row["kind"] == "approval":
@@ -270,7 +270,7 @@ def how_to_retry(failure: Mapping[str, Any]) -> str:
     return f"aip messages retry --cause {failure['cause']} --agent {failure['agent']}"
 
 
-def _approver_check(home: Home, by: str, role: str, requester: str = "") -> IsApprover:
+def approver_check(home: Home, by: str, role: str, requester: str = "") -> IsApprover:
     """Return a function that tests whether the person `by` is among a list of approvers. Roles are loaded only if needed."""
 
     @cache
@@ -367,7 +367,7 @@ def resolve(
     if not id or not (doubts := platform.get(platform.shard.doubts(project, id))):
         raise not_in_doubt(id)
     owner = _owner(platform.home, role)
-    if not may_resolve(owner, by, role, _approver_check(platform.home, by, role), doubts[0]):
+    if not may_resolve(owner, by, role, approver_check(platform.home, by, role), doubts[0]):
         if role == "approver":  # This role sees only the effects that it may resolve.
             raise not_in_doubt(id)
         if is_own(owner, by, role, doubts[0]):

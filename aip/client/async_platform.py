@@ -214,6 +214,7 @@ class AsyncPlatform(Operations, Awaiting):
     stream = _iterated(PlatformAPI.stream, _stream)
     result = _awaited(PlatformAPI.result, _result)
     console_link = _awaited(Platform.console_link)
+    console_sign_out = _awaited(Platform.console_sign_out)
     events = _iterated(PlatformAPI.events)
     logs = _iterated(PlatformAPI.logs)
     watch = _iterated(PlatformAPI.watch)

@@ -1,4 +1,4 @@
-"""Creates the link with which an application lets a member of its staff into the console that `aip.routes` serves.
+"""Lets a member of an application's staff into the console that `aip.routes` serves, and signs them out again.
 
 The link holds a one-time code (`aip/governance/projects/sign_in.py`). `aip/gateway/access/staff.py` confines the code's key.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import get_args
 
 from aip.actors.clients.audit import AuditClient
@@ -15,8 +15,8 @@ from aip.actors.clients.audit import AuditClient
 from ..errors import UsageError
 from ..governance.audit.entry import batch_by
 from ..governance.projects import DEFAULT, ProjectStore, Role
-from ..governance.projects.project_store import ProjectChange
-from ..governance.projects.sign_in import CONVERSATIONS_SCOPE, STAFF_SCOPE, new_code
+from ..governance.projects.project_store import Page, ProjectChange
+from ..governance.projects.sign_in import CONVERSATIONS_SCOPE, STAFF_SCOPE, end_all, new_code
 from .connection import Connection
 from .interface import whoami
 from .users import StaffRole, UserId, person_of
@@ -43,12 +43,23 @@ def console_link(
             f"`mount` is neither a path nor a URL: {mount!r:.80}", hint='write "/aip" or "https://HOST/aip"'
         )
     scopes = (*SCOPES, CONVERSATIONS_SCOPE) if reads_conversations else SCOPES
+    code = _change(
+        platform, lambda page: new_code(page, DEFAULT, Role.named(role), person, time.time(), scopes=scopes)
+    )
+    return f"{mount.rstrip('/')}/console#code={code}"
 
+
+def console_sign_out(platform: Connection, id: UserId, app: str) -> None:
+    person = person_of(id, app)
+    _change(platform, lambda page: end_all(page, time.time(), person))
+
+
+def _change[T](platform: Connection, change: Callable[[Page], T]) -> T:
     def record(changes: Sequence[ProjectChange]) -> None:
         platform.get(AuditClient(platform.peers).enter(batch_by(whoami(), changes, time.time())))
 
-    def store() -> str:
+    def store() -> T:
         with ProjectStore(platform.home).changed(record) as page:
-            return new_code(page, DEFAULT, Role.named(role), person, time.time(), scopes=scopes)
+            return change(page)
 
-    return f"{mount.rstrip('/')}/console#code={platform._across_takeover(store)}"
+    return platform._across_takeover(store)

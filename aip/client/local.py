@@ -691,6 +691,16 @@ class Platform(LocalConnection, PlatformAPI):
 
         return console_link(self, id, app, role, reads_conversations, mount)
 
+    def console_sign_out(self, id: UserId, *, app: str) -> None:
+        """Sign a member of your staff out of the console in all browsers, and revoke their unused links.
+
+        Call it when the person signs out of your application, or loses their permission. The arguments are those of
+        `console_link`. It does nothing for a person who is not signed in.
+        """
+        from .console_link import console_sign_out
+
+        console_sign_out(self, id, app)
+
     @per_start
     def _projects(self) -> ProjectStore:
         from ..governance.projects import ProjectStore

@@ -339,7 +339,7 @@ class RemotePlatform(PlatformAPI):
         sent = iter(answers)
         return [next(sent) if isinstance(item, bytes) else item for item in encoded]
 
-    console_link = _only_local("a link to an application's console")
+    console_link = console_sign_out = _only_local("a session of an application's console")
     upgrade = trial = _only_local("an upgrade")
     ask = _only_local("a request to a process")
     metrics = prometheus_text = _only_local("metrics")

@@ -25,7 +25,7 @@ from ..storage.settings import Home
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-    from .access.staff import MountedConsole, Names
+    from .access.staff import Facts, MountedConsole, Names
 
 # The application's own login is asked on these paths.
 USER_PATHS = ("/v1/chat/", "/v1/approvals/", "/v1/inbox/", "/openai/", "/ag-ui/", "/ai-sdk/")
@@ -43,6 +43,7 @@ def routes(
     origins: Sequence[str] = (),
     console: bool = False,
     names: Names | None = None,
+    facts: Facts | None = None,
 ) -> ASGIApp:
     """Return the gateway's routes for chat, approvals and webhooks: `app.mount("/aip", aip.routes())`.
 
@@ -57,13 +58,15 @@ def routes(
         origins: The origins of your pages, if they differ from that of the routes and the login uses cookies.
         console: Also serve the console, which your staff enter by a link from `Platform.console_link`.
         names: A function that gets a list of your users' ids, as text, and maps each id to a name for the console.
+        facts: A function that gets a row of the inbox, with the `user_id` of its person, and returns what staff should know
+            about it as a map from label to value.
     """
     require("web", "`aip.routes`")
     mounted = _Routes(home)
-    if console or names is not None:
+    if console or names is not None or facts is not None:
         from .access.staff import MountedConsole
 
-        mounted.console = MountedConsole.of(console, app, names)
+        mounted.console = MountedConsole.of(console, app, names, facts)
     if user is not None:
         from .access.application_login import ApplicationLogin
 

@@ -7,6 +7,8 @@
     POST /v1/console/keys        exchanges the code for a key that expires in 12 hours (`aip.governance.projects.sign_in`)
     DELETE /v1/console/session   revokes that key
     POST /v1/console/names       asks the host of `aip.routes` for its users' display names (`access/staff.py`)
+    POST /v1/console/people      finds those users by a part of their name or id
+    GET /v1/console/facts        asks that host what it knows about a row of the inbox
     GET /console/callback        serves the page after an OAuth redirect (`sign_on.py`, `login_routes.py`)
 
 The static files need no key. A browser sends the key in `Authorization`, never as a cookie, because other ports of the same
@@ -18,8 +20,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
 from urllib.parse import urlsplit
@@ -29,15 +33,20 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from ..client.api import Operations, privacy
+from ..client.api.inbox_rows import InboxFilter, matching
+from ..client.api.waiting_work import READ
+from ..client.approvals import not_waiting
 from ..errors import UsageError
 from ..governance.projects import KeyRefused, Role
 from ..governance.projects.project import origin_of
 from ..governance.projects.sign_in import STAFF_SCOPE, end, exchange, new_code
+from ..storage import stores
 from .access.auth import Refusal
-from .access.staff import MOUNTED
+from .access.staff import MOUNTED, NAMES_MAX
 from .mounts.mount import LOCAL, check_host
-from .requests import RequestBody, json_response, read_body, service_of
-from .transport.openapi import Operation
+from .requests import RequestBody, json_response, read_body, service_of, session_of
+from .transport.openapi import Operation, Parameter
 from .transport.rate_limits import client_address
 
 PATH = "/console"
@@ -71,11 +80,15 @@ CODES_PER_S = 1.0
 PUBLIC = {**dict.fromkeys((*FILES, CALLBACK), FILES_PER_S), KEY_PATH: CODES_PER_S}
 CODE_BYTES_MAX = 1_000
 CALLBACK_BYTES_MAX = 16_000  # Some issuers' authorization codes are kilobytes long.
-NAMES_MAX = 200  # The most people in one request for display names.
+FOUND_MAX = 20  # The most people that a search returns.
 
 
 class NamesBody(RequestBody):
     people: Annotated[list[Annotated[str, Field(max_length=200)]], Field(max_length=NAMES_MAX)]
+
+
+class PeopleBody(RequestBody):
+    search: Annotated[str, Field(max_length=200)]
 
 
 class CodeBody(RequestBody):
@@ -175,17 +188,65 @@ async def sign_out(request: Request) -> Response:
 async def names(request: Request) -> Response:
     caller, body, found = request.state.caller, await read_body(request, NamesBody), {}
     if STAFF_SCOPE in caller.scopes and MOUNTED in request.scope:
-        try:
+        with suppress(UsageError), _asking("names"):  # Staff can go on working with ids.
             found = await request.scope[MOUNTED].display_names(caller.person, body.people)
-        except Exception:  # Staff can go on working with ids.
-            logging.getLogger("aip.console").exception("the function `names` of `aip.routes` has failed")
     return json_response(found)
+
+
+async def people(request: Request) -> Response:
+    """Search the people of the caller's inbox, and those with a conversation if the caller's lists show conversations."""
+    session, search = session_of(request, READ), (await read_body(request, PeopleBody)).search
+    caller, found = request.state.caller, {}
+    if STAFF_SCOPE in caller.scopes and MOUNTED in request.scope:
+        known = [row["person"] for row in await session.blocking(matching, session, InboxFilter())]
+        if (privacy.reads_users_of(caller) or caller.role is Role.ADMIN) and stores.has_messages(
+            session.home
+        ):
+            known += await session.clients.broker.chat_people(session.tenant, math.inf)
+        with _asking("names"):
+            found = await request.scope[MOUNTED].people_like(caller.person, known, search)
+    first = sorted(found.items(), key=lambda pair: pair[1].casefold())[:FOUND_MAX]
+    return json_response(
+        {"people": [{"person": id, "name": name} for id, name in first], "total": len(found)}
+    )
+
+
+async def facts(request: Request) -> Response:
+    """Return the application's facts about a row, if the caller may decide it."""
+    session, id, found = session_of(request, READ), request.query_params.get("id", ""), {}
+    if STAFF_SCOPE in request.state.caller.scopes and MOUNTED in request.scope:
+        rows = await session.perform(Operations.inbox, [id])
+        if (row := next((row for row in rows if row["id"] == id and row["mine"]), None)) is None:
+            raise not_waiting(id)
+        with _asking("facts"):
+            found = await request.scope[MOUNTED].facts_about(session.person, row)
+    return json_response([*found.items()])
+
+
+@contextmanager
+def _asking(function: str) -> Iterator[None]:
+    """Log an error of a function of the application, and raise one that does not show its text."""
+    try:
+        yield
+    except Exception:
+        logging.getLogger("aip.console").exception("the function `%s` of `aip.routes` has failed", function)
+        raise UsageError(
+            f"the application could not give its {function}, and its log has the error"
+        ) from None
 
 
 PAGES = [Route(path, guarded(static)) for path in (*FILES, CALLBACK)]
 CONSOLE_ROUTES = [
     Operation(
         "/console/names", names, "Display names of an application's users, for its staff", body=NamesBody
+    ),
+    Operation("/console/people", people, "Find an application's users by name or id", body=PeopleBody),
+    Operation(
+        "/console/facts",
+        facts,
+        "What an application knows about a row of the inbox, as pairs of label and value",
+        parameters=[Parameter("id", "The id of the row")],
+        problems=["user.not_found"],
     ),
     Operation("/console/session", guarded(sign_out), "Revoke this browser's key", methods=["DELETE"]),
     Operation(

@@ -64,6 +64,14 @@ def listed(message: Message, progress: MessageProgress) -> MessageRow:
     return row
 
 
+def listed_with_cause(message: Message, progress: MessageProgress, is_dead_letter: bool) -> MessageRow:
+    row = listed(message, progress)
+    if progress.state in (State.FAILED, State.REFUSED, State.EXPIRED) and (error := progress.error):
+        row["cause"], row["is_dead_letter"] = error.code, is_dead_letter
+        row["reason"] = error.message[:ERROR_CHARS_MAX] + "…" * (len(error.message) > ERROR_CHARS_MAX)
+    return row
+
+
 def whole(message: Message, progress: MessageProgress) -> MessageView:
     error, waits = None if progress.state is State.DONE else progress.error, waiting(message, progress)
     if len(progress.waits) > 1 and progress.state in (State.HELD, State.ASKING):

@@ -61,6 +61,7 @@ class ApprovalDetails(TypedDict, total=False):
     description: str
     takes: Any
     correctable: bool
+    fixed: list[str]
     is_unlabelled: bool
     totals: list[TotalRow]
     effect_key: str
@@ -78,7 +79,7 @@ class ApprovalRow(Asked):
 
     If the item is the approval of a call, `rule` is the policy rule that requires approval. `description` describes the tool,
     and `files` lists the file links in the arguments. `correctable` is true if the approver may edit the arguments; `takes` is
-    then their JSON Schema.
+    then their JSON Schema, and `fixed` has the paths of `once_per`, such as `order.id`, whose values must stay.
 
     `is_unlabelled` is true if the work has seen no data with a label such as `secret` or `pii`. `generation` increases each
     time a person retries the task. Some rules limit a sum over many calls; `totals` lists the sums that this call adds to.
@@ -102,6 +103,7 @@ class ApprovalRow(Asked):
     description: str
     takes: Any
     correctable: bool
+    fixed: list[str]
     files: list[str]
     name: str
     is_unlabelled: bool

@@ -23,6 +23,12 @@ class MessageRow(TypedDict):
     due_at: float | None
     timer: str
     every_s: float | None
+    # In a list, a message that has ended with an error has its code and, for a reader of its content, its beginning.
+    cause: NotRequired[str]
+    reason: NotRequired[str]
+    is_dead_letter: NotRequired[
+        bool
+    ]  # It is there beside `cause`, and says whether the inbox lists the message.
     clean_up_of: NotRequired[str]  # The id of the message whose work this message cancels.
     next: NotRequired[
         str

@@ -112,6 +112,7 @@ class WaitRequest(_Wait, frozen=True, kw_only=True):
     # The call's digest, if a rule requires the approval. A denial is tied to this digest, so it outlasts a rule change.
     ruled_call: str = ""
     allows_requester: bool = False  # Whether `exclude_requester: false` was written (`guard/approvers.py`).
+    fixed: tuple[str, ...] = ()  # The paths of the business key (`once_per`), which no correction may change.
 
     def typed(self) -> AnyWait:
         """Return the wait that this form stores. It is an approval only if it has no mark of another type."""

@@ -86,7 +86,7 @@ def test_a_platform_can_be_started_with_what_aip_up_asks_for() -> None:
 ONLY_LOCAL = {
     "requests to processes": "get ask audit bank broker effects registry rule_memory shard orchestrator",
     "the connection": "peers record home test_home",
-    "the console of an application": "console_link",
+    "the console of an application": "console_link console_sign_out",
     "code on this machine": "deploy upgrade trial submit_spec publish_plan unpublish_plan published_plans",
     "schedules": "create_schedule schedule pause_schedule resume_schedule remove_schedule run_schedule",
     "monitoring": "metrics prometheus_text processes exporters breakers",

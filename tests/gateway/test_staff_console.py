@@ -30,6 +30,12 @@ def names(ids):
     return {7: "Ada Lovelace", 8: None, "unasked": "Eve"}
 
 
+def facts(row):
+    if row["user_id"] != "7":
+        raise KeyError("a secret of the shop")
+    return {"Order": row["arguments"]["id"], "USD": 80}
+
+
 @pytest.fixture(scope="module")
 def platform():
     with running() as platform:
@@ -38,7 +44,7 @@ def platform():
 
 @pytest.fixture(scope="module")
 def browser(platform):
-    with TestClient(site(platform, console=True, names=names), "http://shop.example") as browser:
+    with TestClient(site(platform, console=True, names=names, facts=facts), "http://shop.example") as browser:
         yield browser
 
 
@@ -143,6 +149,7 @@ def test_a_link_with_a_wrong_argument_is_refused(platform, wrong):
         {"app": "shop", "names": names},
         {"console": True, "names": names},
         {"console": True, "app": ""},
+        {"console": True, "app": "shop", "facts": {}},
     ],
 )
 def test_routes_with_a_wrong_argument_are_refused(platform, wrong):
@@ -201,11 +208,80 @@ def test_only_an_admin_issues_a_kill_order(enter):
     assert (enter()("kill", order).status_code, enter("admin")("kill", order).is_success) == (403, True)
 
 
-def test_an_approver_reaches_the_buttons_of_stranded_work(enter):
-    assert (
-        enter("approver")("stranded/c-0123456789abcdef", {"action": "dismiss"}).json()["code"]
-        == "user.not_found"
-    )
+def test_an_approver_who_reads_conversations_has_their_transcripts_and_cannot_cancel(platform, enter):
+    waiting_refund(platform, "reading")
+    reader, plain = enter("approver", reads_conversations=True), enter("approver")
+    first, *_ = reader("transcripts", person="user:app/shop/reading").json()["transcripts"]
+    paths = "transcripts", f"transcripts/{first['id']}", f"transcripts/{first['id']}/tree"
+    assert [(reader(path).status_code, plain(path).status_code) for path in paths] == [(200, 403)] * 3
+    assert len(audited(platform, "conversation.read", reader.person)) == 2
+    run = platform.runs()[0]["run"]
+    assert {reader(f"runs/{run}/{verb}", {}).status_code for verb in ("cancel", "pause")} == {403}
+    assert {reader(path).status_code for path in ("runs", "messages")} == {403}
+
+
+def test_signing_out_ends_a_persons_keys_and_unused_links(browser, platform, enter):
+    keys, colleague = [enter(role, "leaving") for role in ("approver", "operator")], enter("approver")
+    unused = platform.console_link("leaving", app="shop", role="approver")
+    platform.console_sign_out("leaving", app="bank")
+    assert keys[0]("inbox").status_code == 200
+    for _ in range(2):
+        platform.console_sign_out("leaving", app="shop")
+    assert [member("inbox").status_code for member in (*keys, colleague)] == [401, 401, 200]
+    assert exchanged(browser, unused).status_code == 401
+    assert enter("approver", "leaving")("inbox").status_code == 200
+
+
+def test_a_decision_is_shown_to_those_who_were_asked_too(platform, enter):
+    row, first = waiting_refund(platform, "decided"), enter("approver")
+    first(f"approvals/{row['id']}", {"approve": False, "comment": "too late"}).raise_for_status()
+
+    def history(member, **query):
+        rows = member("inbox/history", person=row["requested_by"], details=True, **query).json()
+        return [(past["by"], past["decision"], past["arguments"], past["comment"]) for past in rows]
+
+    for colleague in (enter("approver"), enter("operator")):
+        assert history(colleague, all=True) == [(first.person, "denied", row["arguments"], "too late")]
+        assert history(colleague) == []
+    for stranger in (enter("viewer"), enter("approver", app="bank"), enter("operator", app="bank")):
+        assert (history(stranger, all=True), stranger("inbox/decision", id=row["id"]).status_code) == (
+            [],
+            404,
+        )
+    customer = platform.as_user("decided", app="shop")
+    turn = customer.chat.send("cancel A1", agent=AGENT)["turn"]
+    while not (own := customer.approvals(id=turn)):
+        time.sleep(0.02)
+    customer.decide_approval(own[0]["id"], False)
+    assert enter("operator")("inbox/decision", id=own[0]["id"]).status_code == 404
+
+
+def test_staff_find_users_by_name_or_id_among_those_whose_work_they_see(platform, enter):
+    def found(member, search):
+        return [row["person"] for row in member("console/people", {"search": search}).json()["people"]]
+
+    for user, app in ((7, "shop"), (7, "bank"), (77, "shop")):
+        waiting_refund(platform, user, app)
+    platform.as_user("only-talks", app="shop").chat.send("hello", agent=AGENT)
+    reader = enter("approver", reads_conversations=True)
+    for search in ("Ada Lovelace", "lovelace ADA", "Adá", "7", " 7 "):
+        assert found(reader, search) == [ADA]
+    assert found(reader, "Eve") == found(reader, " ") == found(enter(app="bank"), "Ada") == []
+    assert found(reader, "only-t") == ["user:app/shop/only-talks"]
+    assert (found(enter("approver"), "only-t"), found(enter("approver"), "Ada")) == ([], [ADA])
+
+
+def test_the_application_gives_its_facts_to_those_who_decide(platform, enter, caplog):
+    row, broken = waiting_refund(platform), waiting_refund(platform, 8)
+    assert enter("approver")("console/facts", id=row["id"]).json() == [
+        ["Order", row["arguments"]["id"]],
+        ["USD", "80"],
+    ]
+    assert enter("viewer")("console/facts", id=row["id"]).status_code == 404
+    assert enter(app="bank")("console/facts", id=row["id"]).json() == []
+    failed = enter("approver")("console/facts", id=broken["id"])
+    assert (failed.status_code, "secret" in failed.text) == (400, False)
+    assert "`facts` of `aip.routes` has failed" in caplog.text
 
 
 def test_the_application_names_its_own_users_to_its_own_staff(enter, caplog):

@@ -4,6 +4,7 @@ import re
 import tempfile
 import time
 from contextlib import contextmanager
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -20,9 +21,9 @@ NAMES = {"7": "Ada Lovelace", "8": "Grace Hopper", "9": "<b>Mallory</b>", "1": "
 LOADED = {
     "Services": "serving",
     "Chat": "Chat with",
-    "Work": "No messages",
+    "Work": "with Ada",
     "Spending": "UTC",
-    "Runs": "from Ada",
+    "Runs": "[1-9] in the Inbox",
     "Inbox": "from Ada",
 }
 
@@ -95,12 +96,12 @@ def test_an_approver_sees_held_work_and_an_operator_releases_it():
         assert [row["kind"] for row in listed.json()] == ["doubt", "approval", "restored"]
         assert listed.headers["AIP-Total"] == "3"
         assert web.get("/aip/v1/inbox/conversation", params={"id": listed.json()[0]["id"]}).is_success
-        release = {"action": "release", "ids": [held["id"]]}
-        assert web.post("/aip/v1/restored", json=release).status_code == 403
+        release = partial(web.post, "/aip/v1/selections/continue", json={"ids": [held["id"]]})
+        assert [item["done"] for item in release().json()["items"]] == [False]
 
         enter("operator")
         assert "refund held" in web.get("/aip/v1/inbox/conversation", params={"id": held["id"]}).text
-        assert web.post("/aip/v1/restored", json=release).json()["ended"] == [held["message"]]
+        assert [item["done"] for item in release().json()["items"]] == [True]
         assert staff.restored_work() == []
         assert {row["arguments"]["id"] for row in staff.approvals()} == {"held", "A17"}
 

@@ -60,6 +60,7 @@ EVERY_FIELD = WaitRequest(
     condition="usd > 50",
     totals=(RuleTotal("rules.daily", "d" * 20, "per_day", 80 * 10**6, 700 * 10**6, True),),
     ruled_call="c",
+    fixed=("invoice.number",),
 )
 ERRORS = {**WAITS, "approval, with every field": approval_needed(EVERY_FIELD, "needs an approval")}
 SEEN = [{"rule": "rules.daily", "total": 900.5}]

@@ -117,9 +117,13 @@ class MessageOperations:
             before: The `next` of the previous page's last row.
         """
         member, broker = privacy.confined_to(self), self.clients.broker
-        return await self.get(
+        rows = await self.get(
             broker.messages(self.project, state, limit, before, member, agent, person, since_s, until_s)
         )
+        for row in rows:
+            if not privacy.reads_message(self, row):
+                row.pop("reason", None)
+        return rows
 
     @operation("GET /messages/{message}", VIEW_AGENTS, wire=ID)
     async def message(self: Session, id: str) -> MessageView:

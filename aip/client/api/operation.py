@@ -16,11 +16,12 @@ class Right(NamedTuple):
     """The right to call an operation: a key that covers `scope`, and `role` or a higher one. The owner has every right.
 
     An empty `scope` is either of `runs` and `agents`. `also` names the confined roles, `user` and `approver`, that are let in.
+    `reader` there stands for an approver who may read conversations (`privacy.py`).
     """
 
     scope: str
     role: Literal["viewer", "operator", "admin"]
-    also: tuple[Literal["user", "approver"], ...] = ()
+    also: tuple[Literal["user", "approver", "reader"], ...] = ()
 
 
 VIEW_AGENTS, OPERATE_AGENTS = Right("agents", "viewer"), Right("agents", "operator")

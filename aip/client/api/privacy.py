@@ -59,8 +59,9 @@ def viewer_of(session: Session, *, with_users: bool = False) -> Viewer | None:
     if (caller := session.caller) is None:
         return None
     scopes, issuer = session.reader.scopes, reads_users_of(caller) if with_users else ""
+    has_tasks = "runs" in scopes and session.role != "approver"
     return Viewer(
-        session.tenant, caller.person, session.role == "admin", "runs" in scopes, "agents" in scopes, issuer
+        session.tenant, caller.person, session.role == "admin", has_tasks, "agents" in scopes, issuer
     )
 
 

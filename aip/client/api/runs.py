@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from .session import Session
 
 RUN = {"run_id": "run"}
-VIEW_WORK = Right("", "viewer")
+VIEW_WORK = Right("", "viewer", also=("reader",))
 LISTED_MAX = 10_000  # The most runs in one response of a gateway.
 
 

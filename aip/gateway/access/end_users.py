@@ -35,9 +35,13 @@ _INBOX = tuple(
 )
 ALLOWED_TO_APPROVERS = (
     *_declared_for("approver"),
+    *_declared_for("reader"),  # These routes check the permission to read conversations.
     *_INBOX,
     ("GET", "/v1/about"),
     ("GET", "/v1/inbox/conversation"),
+    ("GET", "/v1/transcripts/{id}/tree"),
+    ("POST", "/v1/console/people"),
+    ("GET", "/v1/console/facts"),
     ("POST", "/v1/console/names"),
     ("POST", "/v1/console/codes"),
     ("DELETE", "/v1/console/session"),

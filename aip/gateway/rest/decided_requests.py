@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 from contextlib import suppress
+from functools import cache
 
 from aip.actors.records.run_spec import folder
 
@@ -28,15 +29,21 @@ from ...runtime.waits import ApprovalWait, WaitRequest
 from ...storage.settings import Home
 
 
-def of_run(home: Home, run: str, gate: str, digest: str, until_s: float) -> Decided | None:
-    """Return the approval request or question of the task named `gate`, or None if none is found.
+class RunRequests:
+    """Reads the requests of runs. An instance reads each run's journal once, so create one per HTTP request."""
 
-    The task may have been decided several times. The last decision up to the time `until_s` counts. `digest` is the request's
-    digest from the audit entry. It is empty for a question, whose audit entry has no digest.
-    """
-    request, decided = None, None
-    with suppress(NotFound, FileNotFoundError):  # The run may have been removed meanwhile.
-        for event in events_in(folder(home, run)):
+    def __init__(self, home: Home) -> None:
+        self._home = home
+        self._gate_events = cache(self._read)
+
+    def decided(self, run: str, gate: str, digest: str, until_s: float) -> Decided | None:
+        """Return the approval request or question of the task named `gate`, or None if none is found.
+
+        The task may have been decided several times. The last decision up to the time `until_s` counts. `digest` is the
+        request's digest from the audit entry. It is empty for a question, whose audit entry has no digest.
+        """
+        request, decided = None, None
+        for event in self._gate_events(run):
             if isinstance(event, ev.ApprovalAsked) and event.gate == gate:
                 request = event.asked
             elif isinstance(event, ev.GateOpened) and event.task == gate and not (request and request.run):
@@ -48,7 +55,21 @@ def of_run(home: Home, run: str, gate: str, digest: str, until_s: float) -> Deci
                 decided = (
                     Decided(request, answer or b"") if request and digest in ("", request.digest) else decided
                 )
-    return decided
+        return decided
+
+    def has_asked(self, run: str, digest: str) -> bool:
+        events = self._gate_events(run)
+        return any(isinstance(event, ev.ApprovalAsked) and event.asked.digest == digest for event in events)
+
+    def _read(self, run: str) -> list[ev.AnyEvent]:
+        with suppress(NotFound, FileNotFoundError):  # The run may have been removed meanwhile.
+            events = events_in(folder(self._home, run))
+            return [
+                event
+                for event in events
+                if isinstance(event, ev.ApprovalAsked | ev.GateOpened | ev.GateDecided)
+            ]
+        return []
 
 
 def in_transcripts(home: Home, tenant: str, message: str, digest: str) -> tuple[Decided | None, bool]:

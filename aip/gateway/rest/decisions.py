@@ -1,10 +1,11 @@
 """Past decisions and their receipts, read from the audit log.
 
-A person can read their own decisions. An admin can read all decisions of the project. The audit log holds no arguments,
-questions or answers. `decided_requests.py` reads those details from the task or message, for one decision at a time.
+A person reads their own decisions, and those of colleagues: the approvals and doubts that name the person as an approver too.
+The audit log holds the arguments only of an effect in doubt. `decided_requests.py` reads other arguments, questions and answers
+from the task or message.
 
-An admin never sees the comment on another person's decision. If that decision belongs to a conversation, the admin also sees
-neither its details nor any corrected arguments.
+An admin lists all other decisions of the project, without their comments. If such a decision belongs to a conversation, the admin
+sees neither its details nor any corrected arguments.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from typing import Any, TypedDict
 
 from aip.actors.records.run_spec import ownership
 
-from ...base.ids import name_in_plan, plain_type
-from ...base.principals import is_same
+from ...base.ids import name_in_plan, person_name, plain_type
+from ...base.principals import is_of_other_application, is_same
 from ...client.api.caller import Caller
-from ...client.approvals import is_of_message
+from ...client.approvals import approver_check, is_of_message
 from ...errors import NotFound, UsageError
 from ...governance.audit.content import CONTENT
 from ...governance.audit.entry_fields import detail_of, tenant_of, text_of
@@ -34,8 +35,10 @@ from ...governance.projects import Role
 from ...messaging.states import Decided
 from ...orchestration.machine.run_tasks import QUESTION_SUFFIX
 from ...runtime import codec
-from ...runtime.guard.waiting import row_of, shown
+from ...runtime.guard.waiting import parsed_arguments, row_of, shown
+from ...runtime.waits import DOUBT
 from ...storage.settings import Home
+from .decided_requests import RunRequests
 
 LISTED = 50
 LISTED_MAX = 500
@@ -56,8 +59,8 @@ _WORDS = {"approve": "approved", "deny": "denied"}
 class DecisionRow(TypedDict):
     """One past decision.
 
-    `decision` is `approved`, `denied` or `expired` for an approval, `answered` or `declined` for a question, and `happened` or
-    `did not happen` for an effect in doubt.
+    `decision` is `approved`, `denied`, `expired` or `correction refused` for an approval, `answered` or `declined` for a
+    question, and `happened` or `did not happen` for an effect in doubt.
     """
 
     id: str
@@ -96,12 +99,17 @@ class Decisions:
         self._caller = caller
         self._disclosed = Disclosure.of(home)
         self._project_of_run = cache(self._project_of)
+        self._is_approver = approver_check(home, caller.person, str(caller.role))
+        self.requests = RunRequests(home)
 
-    def page(self, limit: int, after: str, of_all: bool) -> tuple[list[DecisionRow], str]:
-        """Return a page of decisions, newest first, and the cursor of the next page ("" at the end)."""
+    def page(self, limit: int, after: str, of_all: bool, person: str = "") -> tuple[list[Entry], str]:
+        """Return the decrypted entries of a page, newest first, and the cursor of the next page ("" at the end).
+
+        `person` selects the decisions on that person's requests.
+        """
         if not 1 <= limit <= LISTED_MAX:
             raise UsageError(f"invalid limit {limit}: a page has 1 to {LISTED_MAX} decisions")
-        place, rows = _place(after), dict[str, DecisionRow]()
+        place, rows = _place(after), dict[str, Entry]()
         with AuditIndex(self._home.audit) as index:
             index.catch_up()
             voids = index.search(Query(kinds=(VOID, RESOLUTION_VOID), limit=LIMIT_MAX)).entries
@@ -111,12 +119,13 @@ class Decisions:
                 for entry in page.entries:
                     if (entry["at"], entry["index"]) >= place:
                         continue
-                    if self._reads(entry, of_all) and not _is_void(entry, voids):
+                    is_wanted = not person or person_name(person) == person_name(text_of(entry, "person"))
+                    if is_wanted and self._reads(entry, of_all) and not _is_void(entry, voids):
                         if len(rows) == limit:
                             return [*rows.values()], _cursor(place)
                         # After a crash an approval may have been decided again, and only the latest decision counts.
                         rows.setdefault(
-                            str(detail_of(entry).get("approvals", entry["index"])), self._row(entry)
+                            str(detail_of(entry).get("approvals", entry["index"])), self._disclosed(entry)
                         )
                     place = entry["at"], entry["index"]
                 if page.complete:
@@ -131,7 +140,7 @@ class Decisions:
         path = log_path(self._home.audit)
         log = SignedLog(path)
         # A retried task can be decided more than once. Take the newest decision, which comes first.
-        last = next((entry for entry in entries if self._row(entry)["id"] == id), None)
+        last = next((entry for entry in entries if _id_of(self._disclosed(entry)) == id), None)
         if last is None or not self._reads(last, of_all=True):
             raise NotFound(f"you have no receipt for {id[:120]!r}", hint="see GET /v1/inbox/history")
         if last["index"] >= log.size:
@@ -143,18 +152,21 @@ class Decisions:
         """Return the decrypted audit entry of the last decision or answer with this id. Raises `NotFound`."""
         with AuditIndex(self._home.audit) as index:
             index.catch_up()
-            kinds = (*ASKED, VOID)
-            entries = index.search(Query(subject=id.partition("/")[0], kinds=kinds, limit=LIMIT_MAX)).entries
-        voids = [entry for entry in entries if entry["kind"] == VOID]
-        for entry in entries:
-            is_read = entry["kind"] != VOID and self._reads(entry, of_all=True) and not _is_void(entry, voids)
-            if is_read and self._row(entry)["id"] == id:
+            if id.startswith(DOUBT):  # The subject of its entry is the agent, which the id does not name.
+                query = Query(kinds=(RESOLVED, RESOLUTION_VOID), limit=LIMIT_MAX)
+            else:
+                query = Query(subject=id.partition("/")[0], kinds=(*ASKED, VOID), limit=LIMIT_MAX)
+            entries = index.search(query).entries
+        voids = [entry for entry in entries if entry["kind"] in (VOID, RESOLUTION_VOID)]
+        for entry in (entry for entry in entries if entry["kind"] not in (VOID, RESOLUTION_VOID)):
+            is_named = _id_of(entry if entry["kind"] == RESOLVED else self._disclosed(entry)) == id
+            if is_named and self._reads(entry, of_all=True) and not _is_void(entry, voids):
                 return self._disclosed(entry)
         raise NotFound(f"you have no decision {id[:120]!r}", hint="GET /v1/inbox/history lists yours")
 
     def view(self, entry: Entry, found: Decided | None, is_private: bool) -> DecisionDetail:
         """Combine a decision's audit entry with its request, if that is still stored and the caller may read it."""
-        row, content = self._row(entry), detail_of(entry).get(CONTENT)
+        row, content = self.row(entry), detail_of(entry).get(CONTENT)
         hidden: DecisionDetail = {
             **row,
             "record": "expired",
@@ -164,10 +176,12 @@ class Decisions:
         }
         if content is not None:  # The `CONTENT` field remains only if the entry could not be decrypted.
             return {**hidden, "record": "erased" if content == "erased" else "sealed"}
-        if found is None:
+        if found is None and "arguments" not in detail_of(entry):
             return hidden
-        if is_private and not is_same(row["by"], self._caller.person):
+        if is_private and not self._is_party(entry):
             return {**hidden, "record": "private"}
+        if found is None:
+            return {**hidden, "record": "kept", "arguments": parsed_arguments(text_of(entry, "arguments"))}
         request = row_of("", "", {**shown(found.asked), "question": found.asked.question})
         return {
             **hidden,
@@ -180,7 +194,8 @@ class Decisions:
 
     def _reads(self, entry: Entry, of_all: bool) -> bool:
         caller, work = self._caller, entry["subject"]
-        if not is_same(text_of(entry, "by"), caller.person) and not (of_all and caller.role is Role.ADMIN):
+        is_own = is_same(text_of(entry, "by"), caller.person)
+        if not (is_own or (of_all and (caller.role is Role.ADMIN or self._is_party(entry)))):
             return False
         if entry["kind"] == ANSWERED and QUESTION_SUFFIX not in text_of(entry, "task"):
             return False
@@ -189,30 +204,53 @@ class Decisions:
             return False
         return (self._project_of_run(work) if is_of_run else tenant_of(entry)) == caller.project.tenant
 
+    def _is_party(self, entry: Entry) -> bool:
+        """Return whether the caller has made the decision, or was asked for it too."""
+        caller = self._caller
+        if is_same(text_of(entry, "by"), caller.person):
+            return True
+        # The entry of a run has only the one name under which the person has decided.
+        approvers = tuple(detail_of(entry).get("approvers") or filter(None, [text_of(entry, "role")]))
+        return (
+            entry["kind"] in (DECIDED, RESOLVED)
+            and caller.role.covers(Role.APPROVER if approvers else Role.OPERATOR)
+            and not is_of_other_application(caller.person, text_of(entry, "person"))
+            and self._is_approver(caller.project.tenant, approvers, False)
+        )
+
+    def _is_reopened(self, entry: Entry) -> bool:
+        """Return whether the call's recipient has refused the decision's correction, and so has asked again."""
+        if not (digest := text_of(entry, "reopened")):
+            return False
+        if not is_of_message(entry["subject"]):
+            return self.requests.has_asked(entry["subject"], digest)
+        with AuditIndex(self._home.audit) as index:
+            asked = index.search(Query(subject=entry["subject"], kind="approval.asked", limit=LIMIT_MAX))
+        return any(text_of(self._disclosed(later), "digest") == digest for later in asked.entries)
+
     def _project_of(self, run: str) -> str | None:
         try:
             return ownership(self._home, run).project
         except NotFound:  # The run was deleted, and audit entries do not record a run's project.
             return None
 
-    def _row(self, entry: Entry) -> DecisionRow:
-        entry = self._disclosed(entry)
-        is_own, detail = is_same(text_of(entry, "by"), self._caller.person), detail_of(entry)
+    def row(self, entry: Entry) -> DecisionRow:
+        """Describe a decrypted entry."""
+        is_party, detail = self._is_party(entry), detail_of(entry)
         if entry["kind"] == RESOLVED:
-            id, kind, agent = text_of(entry, "doubt"), "doubt", entry["subject"]
+            kind, agent = "doubt", entry["subject"]
             decision = "happened" if detail.get("happened") else "did not happen"
         elif entry["kind"] == ANSWERED:
-            id, kind, agent = f"{entry['subject']}/{text_of(entry, 'task')}", "question", ""
+            kind, agent = "question", ""
             decision = "answered" if detail.get("approve") else "declined"
         else:
-            name = text_of(entry, "task") or text_of(entry, "digest") or entry["index"]
-            id, agent = f"{entry['subject']}/{name}", text_of(entry, "agent")
+            agent = text_of(entry, "agent")
             kind = "question" if entry["kind"] == OF_MESSAGE else "approval"
             decision = _WORDS.get(text_of(entry, "decision"), text_of(entry, "decision"))
         return {
-            "id": id,
+            "id": _id_of(entry),
             "kind": kind,
-            "decision": decision,
+            "decision": "correction refused" if self._is_reopened(entry) else decision,
             "at_s": entry["at"],
             "by": text_of(entry, "by"),
             "requested_by": text_of(entry, "person"),
@@ -220,10 +258,17 @@ class Decisions:
             "capability": text_of(entry, "capability") or text_of(entry, "effect") or text_of(entry, "task"),
             "rule": text_of(entry, "rule"),
             "is_corrected": bool(detail.get("is_corrected")),
-            "correction": _correction(entry) if is_own else "",
-            "comment": text_of(entry, "comment") if is_own else "",
+            "correction": _correction(entry) if is_party else "",
+            "comment": text_of(entry, "comment") if is_party else "",
             "has_receipt": entry["kind"] == DECIDED,
         }
+
+
+def _id_of(entry: Entry) -> str:
+    """Return the id under which the inbox has listed the request."""
+    if entry["kind"] == RESOLVED:
+        return text_of(entry, "doubt")
+    return f"{entry['subject']}/{text_of(entry, 'task') or text_of(entry, 'digest') or entry['index']}"
 
 
 def _correction(entry: Entry) -> str:

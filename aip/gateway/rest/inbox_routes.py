@@ -9,6 +9,7 @@ decided. Any other request for a file gets the same response as a request for an
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 from urllib.parse import quote
@@ -27,14 +28,14 @@ from ...client.api.waiting_work import READ
 from ...client.approvals import is_of_message, not_waiting
 from ...errors import NotFound, UsageError
 from ...file import File
-from ...governance.audit.entry_fields import text_of
+from ...governance.audit.entry_fields import detail_of, text_of
 from ...governance.audit_export.receipt import Entry
 from ...messaging.states import Decided
 from ...results.approvals import ApprovalRow
 from ..requests import bool_parameter, int_parameter, json_response, service_of, session_of
 from ..transport.openapi import Operation, Parameter
 from . import approval_context, decided_requests
-from .decisions import LISTED, LISTED_MAX, DecisionDetail, DecisionRow, Decisions
+from .decisions import LISTED, LISTED_MAX, RESOLVED, DecisionDetail, DecisionRow, Decisions
 
 OCTETS = "application/octet-stream"
 TEXT_CHARS_MAX = 100_000  # The maximum number of characters of a file's text to return for display.
@@ -142,23 +143,34 @@ async def history(request: Request) -> Response:
         int_parameter(request, "limit", LISTED),
     )
     after, of_all = request.query_params.get("after", ""), bool_parameter(request, "all")
-    rows, cursor = await asyncio.to_thread(decisions.page, limit, after, of_all)
+    person = request.query_params.get("person", "")
+    entries, cursor = await asyncio.to_thread(decisions.page, limit, after, of_all, person)
+    if bool_parameter(request, "details"):
+        rows: Sequence[DecisionRow] = [await _detail(request, decisions, entry) for entry in entries]
+    else:
+        rows = await asyncio.to_thread(lambda: [*map(decisions.row, entries)])
     response = json_response(rows)
     if cursor:
         response.headers["AIP-Next"] = cursor
     return response
 
 
-async def _request_of(request: Request, entry: Entry) -> tuple[Decided | None, bool]:
+async def _detail(request: Request, decisions: Decisions, entry: Entry) -> DecisionDetail:
+    return await asyncio.to_thread(decisions.view, entry, *await _request_of(request, decisions, entry))
+
+
+async def _request_of(request: Request, decisions: Decisions, entry: Entry) -> tuple[Decided | None, bool]:
     """Find the approval request or question whose decision the audit `entry` records.
 
     Returns that request or None, and whether it is part of a private conversation.
     """
     service, tenant = service_of(request), request.state.caller.project.tenant
     work, digest = entry["subject"], text_of(entry, "digest")
+    if entry["kind"] == RESOLVED:  # The entry has the effect's arguments itself.
+        return None, bool(detail_of(entry).get("is_private"))
     if not is_of_message(work):
         gate = work, text_of(entry, "task"), digest, entry["at"]
-        return await asyncio.to_thread(decided_requests.of_run, service.home, *gate), False
+        return await asyncio.to_thread(decisions.requests.decided, *gate), False
     with suppress(NotFound):
         data, is_private = await service.cell.broker.decided(work, digest, tenant)
         if decided := msgspec.msgpack.decode(data, type=Decided | None):
@@ -169,7 +181,7 @@ async def _request_of(request: Request, entry: Entry) -> tuple[Decided | None, b
 async def decision(request: Request) -> Response:
     decisions = Decisions(service_of(request).home, _caller(request))
     entry = await asyncio.to_thread(decisions.entry, _id(request))
-    return json_response(decisions.view(entry, *await _request_of(request, entry)))
+    return json_response(await _detail(request, decisions, entry))
 
 
 async def receipt(request: Request) -> Response:
@@ -207,7 +219,9 @@ INBOX_ROUTES = [
         "Your decisions, the newest first",
         answer=list[DecisionRow],
         parameters=[
-            Parameter("all", "`true`: for an admin, all of the project", "boolean"),
+            Parameter("all", "`true`: also those of your fellow approvers; for an admin, all", "boolean"),
+            Parameter("person", "Only the decisions on this person's requests"),
+            Parameter("details", "`true`: each with the fields of `/inbox/decision`", "boolean"),
             Parameter("limit", f"The most to return, up to {LISTED_MAX}; {LISTED} without it", "integer"),
             Parameter("after", "The header `AIP-Next` of the page before"),
         ],

@@ -7,12 +7,13 @@ import {exact, text} from './parts.js'
  * @typedef {Record<string, any>} Schema
  * @typedef {'text' | 'number' | 'choice' | 'json' | 'file'} Control
  * @typedef {{path: string[], key: string, value: any, isGiven: boolean, isRequired: boolean, isNullable: boolean,
- *   control: Control, options: any[], typed: string, note: string, isAmount: boolean}} Field
+ *   control: Control, options: any[], typed: string, note: string, isAmount: boolean, isFixed?: boolean}} Field
  * @typedef {Map<string, string>} Edits The text that the user typed into each field, by the field's `key`.
  */
 
 const DEPTH_MAX = 3 // Objects that are nested deeper are edited as JSON.
 const FIELDS_MAX = 60 // A nested object with more properties is edited as JSON.
+const BRIEF_CHARS = 80 // The most characters of one value in a row of a list.
 const LINE_CHARS = 32 // The number of characters that fit on one line of a field on a phone.
 const HIDDEN = /(?!\n)[\p{C}\p{Zl}\p{Zp}]|^\s|\s$/u // Text with invisible characters or outer whitespace is shown as JSON, which reveals them.
 const NUMBER = /^-?(0|[1-9]\d*)(\.\d+)?([eE][+-]?\d+)?$/
@@ -137,13 +138,16 @@ const shown = field => (field.control === 'file' ? `the file ${field.typed}` : f
 /** @type {(field: Field) => string} */
 const labelOf = field => field.path.map(name => (HIDDEN.test(name) ? exact(name) : name)).join(' › ')
 
+/** @type {(words: string, most: number) => string} */
+const cut = (words, most) => (words.length > most ? `${words.slice(0, most)}…` : words)
+
 /**
  * Summarize the arguments on one line, for a row of a list.
  * @param {any} values
  */
 export const inBrief = values => (isObject(values)
-  ? fieldsIn(values, null).map(field => `${field.path.at(-1)}: ${shown(field).slice(0, 80)}`).join(' · ')
-  : values === null ? '' : exact(values).slice(0, 200))
+  ? fieldsIn(values, null).map(field => `${field.path.at(-1)}: ${cut(shown(field), BRIEF_CHARS)}`).join(' · ')
+  : values === null ? '' : cut(exact(values), 3 * BRIEF_CHARS))
 
 /**
  * Render the arguments in full, read-only.
@@ -163,7 +167,10 @@ export function argumentsForm(fields, edits, draw) {
   /** @type {(field: Field, at: number) => unknown} */
   const row = (field, at) => {
     const [id, typed] = [`argument-${at}`, edits.get(field.key) ?? field.typed]
-    if (field.control === 'file') return html`<div class="field"><span>${labelOf(field)}</span><p class="value">${shown(field)}</p></div>`
+    if (field.control === 'file' || field.isFixed) {
+      return html`<div class="field"><span>${labelOf(field)}</span><p class="value">${shown(field)}</p>
+        ${field.isFixed ? html`<p class="note">The call happens once for this value, so it cannot be corrected.</p>` : nothing}</div>`
+    }
     /** @param {Event} event */
     const edit = event => {
       edits.set(field.key, /** @type {HTMLInputElement} */ (event.target).value)

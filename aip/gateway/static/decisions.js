@@ -1,7 +1,7 @@
 // Shows decisions that have been made: an approval's receipt, the details of a past decision, and the rows of the inbox's history.
 import {html, nothing} from './lit-html-3.3.3.js'
-import {download, exactly, get, keep, request} from './api.js'
-import {argumentsView} from './arguments.js'
+import {download, get, keep} from './api.js'
+import {argumentsView, inBrief} from './arguments.js'
 import {address, icon, joined, moment, person, text} from './parts.js'
 
 /**
@@ -18,19 +18,22 @@ const TRIES_MAX = 20 // Polling is limited: the audit log signs a decision withi
 const NO_OUTCOME = 'none recorded'
 /** @type {Record<string, string>} */
 const WORDS = {approve: 'Approved', deny: 'Denied', expired: 'Expired'}
-/** @type {Record<string, string>} */
-const STATES = {approved: 'succeeded', happened: 'succeeded', answered: 'succeeded', denied: 'failed', declined: 'failed'}
+export const REFUSED_CORRECTION = 'correction refused'
+const NEGATIVE = ['denied', 'declined', 'did not happen', REFUSED_CORRECTION]
 /** @type {Record<string, string>} */
 const MISSING = {
   expired: 'The record of what was asked has expired.',
   erased: 'What was asked has been erased with the data of its person.',
-  private: 'What was asked belongs to a conversation. Only the person who decided reads it.',
+  private: 'What was asked belongs to a conversation. Only its approvers read it.',
   sealed: 'What was asked is encrypted, and this gateway lacks the key.',
 }
 export const USUAL_QUESTION = 'May this be done?' // This default question is not shown, because it adds nothing to the buttons.
 
 /** @type {(words: string) => string} */
 export const capital = words => words.charAt(0).toUpperCase() + words.slice(1)
+
+/** @type {(decision: string) => unknown} */
+export const iconOf = decision => icon(NEGATIVE.includes(decision) ? 'failed' : ['', 'expired'].includes(decision) ? '' : 'succeeded')
 
 /**
  * Render name-value pairs as a description list, omitting pairs without a value.
@@ -77,13 +80,15 @@ export function receiptOf(app, id, isNew) {
     stop: reading.stop,
     isKnown: () => Boolean(found || !tries),
     found: () => found,
+    hasOutcome: () => Boolean(found && found.outcome !== NO_OUTCOME),
     view() {
       if (problem) return html`<p class="dim">The receipt cannot be read: ${text(problem)}</p>`
       if (!found) return isNew ? html`<p class="dim">${tries ? 'The receipt is being signed…' : 'No receipt has come yet. Look in the history later.'}</p>` : nothing
       const isDenied = found.approvals.at(-1)?.decision !== 'approve'
-      const outcome = found.outcome !== NO_OUTCOME ? capital(found.outcome) : isDenied ? 'Not done' : 'None recorded so far'
+      const outcome = found.outcome === NO_OUTCOME ? (isDenied ? 'Not done' : 'None recorded so far')
+        : found.outcome.includes('.') ? `Did not succeed (${found.outcome})` : capital(found.outcome)
       return html`<section class="receipt" aria-label="Receipt"><h3>Receipt</h3>${facts([
-        ['Action', text(found.action)], ['Asked by', person(found.requester)],
+        ['Action', text(found.action)], ['Asked by', isNew && person(found.requester)],
         ['Rule', joined(found.approvals.map(approval => approval.rule))],
         ['Decision', found.approvals.map(approval => html`<p>${decided(approval)}</p>`)], ['Outcome', !isOfGate(found) && text(outcome)],
         ['Verified', `${found.entries.length > 1 ? 'Entries' : 'Entry'} ${found.entries.join(', ')} of the signed audit log`],
@@ -93,31 +98,37 @@ export function receiptOf(app, id, isNew) {
 }
 
 /**
- * Fetch a past decision, together with the request that was decided.
+ * Fetch a past decision, together with the request that was decided. Poll for a while as long as the answer `mayChange`.
  * @param {any} app
  * @param {string} id
+ * @param {(found: DecisionView | null) => boolean} mayChange
  */
-export function pastDecision(app, id) {
+export function pastDecision(app, id, mayChange) {
   /** @type {DecisionView | null} */
   let found = null
-  let isKnown = false
+  let tries = TRIES_MAX
   let problem = ''
-  request(`/inbox/decision?${new URLSearchParams({id})}`)
-    .then(async answer => { found = exactly(await answer.text()) })
-    .catch(error => { problem = error.status === 404 ? '' : error.message })
-    .then(() => {
-      isKnown = true
-      app.draw()
-    })
+  const reading = keep(async (/** @type {AbortSignal} */ signal) => {
+    try {
+      found = await get(`/inbox/decision?${new URLSearchParams({id})}`, {signal})
+      problem = ''
+    } catch (/** @type {any} */ error) {
+      if (signal.aborted) throw error
+      problem = error.status === 404 ? '' : error.message
+    }
+    app.later(0)
+    return --tries > 0 && mayChange(found) ? EVERY_MS : Infinity
+  }, EVERY_MS)
 
   return {
-    isKnown: () => isKnown,
+    stop: reading.stop,
+    isKnown: () => tries < TRIES_MAX,
     found: () => found,
     view() {
       if (problem) return html`<p class="problem">The decision cannot be read: ${text(problem)}</p>`
       if (!found) return nothing
       return html`${found.question && found.question !== USUAL_QUESTION ? html`<p class="value">${text(found.question)}</p>` : nothing}
-        ${found.has_receipt ? nothing : facts([['Agent', text(found.agent)], ['By', person(found.by)], ['Time', moment(found.at_s)]])}
+        ${facts([['Asked by', person(found.requested_by)], ['Agent', text(found.agent)], ['Decided by', person(found.by)], ['Time', moment(found.at_s)]])}
         ${found.record in MISSING ? html`<p class="note">${MISSING[found.record]}</p>` : nothing}
         ${found.arguments === null ? nothing
     : html`<h3>Arguments${found.is_corrected ? html`<span>Before the correction</span>` : nothing}</h3>${argumentsView(found.arguments)}`}
@@ -129,15 +140,18 @@ export function pastDecision(app, id) {
 }
 
 /**
- * Render a history row that links to its decision. A decision on an effect in doubt has no further details, so it gets no link.
- * @param {Decision} row
+ * Render a history row that links to its decision.
+ * @param {DecisionView} row
  * @param {string} opened The id of the inbox item that is open.
+ * @param {string} from The query of the page on which the decision opens.
  */
-export function decisionRow(row, opened) {
-  const body = html`<b>${icon(STATES[row.decision] ?? '')}${text(row.kind === 'question' ? 'A question' : row.capability)} <span class="dim">${text(row.decision)}${
-    row.is_corrected ? ', corrected' : ''}</span></b>
-    ${row.correction || row.comment ? html`<span class="brief">${text(row.correction || row.comment)}</span>` : nothing}
-    <small>${joined([row.agent || (row.kind === 'question' && row.capability), row.requested_by && `from ${person(row.requested_by)}`, row.by && `by ${person(row.by)}`, moment(row.at_s)])}</small>`
-  return html`<li>${row.kind === 'doubt' ? html`<div>${body}</div>`
-    : html`<a href=${address({approval: row.id})} aria-current=${row.id === opened}>${body}</a>`}</li>`
+export function decisionRow(row, opened, from = location.search) {
+  const isQuestion = row.kind === 'question'
+  const asked = inBrief(row.arguments) || (row.question === USUAL_QUESTION ? '' : row.question)
+  const lines = [asked, row.correction && `corrected to ${row.correction}`, inBrief(row.answer), row.comment].filter(Boolean)
+  return html`<li><a href=${address({approval: row.id}, from)} aria-current=${row.id === opened}>
+    <b>${iconOf(row.decision)}${text(isQuestion ? 'A question' : row.capability)} <span class="dim">${text(row.decision)}${
+  row.is_corrected && row.decision !== REFUSED_CORRECTION ? ', corrected' : ''}</span></b>
+    ${lines.map(line => html`<span class="brief">${text(line)}</span>`)}
+    <small>${joined([row.agent || (isQuestion && row.capability), row.requested_by && `from ${person(row.requested_by)}`, row.by && `by ${person(row.by)}`, moment(row.at_s)])}</small></a></li>`
 }

@@ -1,6 +1,7 @@
-// Shows an approver the background of a call: the files that its arguments link to, its conversation, and the steps that led to the call.
+// Shows an approver the background of a call: the application's facts, its files, its conversation, and the steps that led to the call.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {download, get, request} from './api.js'
+import {facts} from './decisions.js'
 import {withNames} from './files.js'
 import {count, person, text} from './parts.js'
 
@@ -75,6 +76,25 @@ export function filesOf(app, wait) {
       @click=${() => app.perform(() => download(file.path, text(file.name)))}>Download</button>` : nothing}</div>
     ${file.isOpen ? file.shown : nothing}</li>`
   return () => (files.length ? html`<h3>Files</h3><ul class="linked">${files.map(row)}</ul>` : nothing)
+}
+
+/**
+ * Fetch what the application knows about the inbox item `id`. `isKnown` is false until it has answered or failed.
+ * @param {any} app
+ * @param {string} id
+ */
+export function factsOf(app, id) {
+  /** @type {unknown} */
+  let view = null
+  get(`/console/facts?${new URLSearchParams({id})}`)
+    .then((/** @type {string[][]} */ pairs) => (pairs.length
+      ? html`<section class="facts" aria-label="Facts">${facts(pairs.map(([label, value]) => [text(label), text(value) || '–']))}</section>` : nothing),
+    error => html`<p class="problem">The facts cannot be read: ${text(error.message)}</p>`)
+    .then(found => {
+      view = found
+      app.draw()
+    })
+  return {isKnown: () => view !== null, view: () => view ?? nothing}
 }
 
 /**

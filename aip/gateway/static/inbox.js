@@ -1,20 +1,28 @@
 // The inbox page: a list of the items that wait for a person, or of past decisions, with the selected item beside it.
+//
+// A row never moves while its list is shown. One that no longer waits stays in its place with a mark, and new ones are added at the end.
 import {html, nothing} from './lit-html-3.3.3.js'
-import {exactly, keep, post, request} from './api.js'
-import {argumentsView, inBrief} from './arguments.js'
+import {bodyOf, get, keep, request} from './api.js'
+import {inBrief} from './arguments.js'
 import {capital, decisionRow} from './decisions.js'
-import {CONSOLE, address, count, icon, joined, moment, number, text} from './parts.js'
-import {holdButtons} from './restored.js'
-import {agentOf, askerOf, kindOf, titleOf, waitPane} from './wait.js'
+import {peopleView, personField} from './filters.js'
+import {CONSOLE, address, count, icon, number, text} from './parts.js'
+import {summaryOf, titleOf} from './rows.js'
+import {choicesFor, confirmChoice, fits} from './selection.js'
+import {withoutShell} from './staff.js'
+import {waitPane} from './wait.js'
 
 /**
  * @typedef {import('./wait.js').Wait} Wait
- * @typedef {{wait: Wait, problem: string}} Outcome
+ * @typedef {import('./selection.js').Choice} Choice
+ * @typedef {import('./selection.js').Outcome} Outcome
  */
 
 const PAGE = 50
+const SHOWN_MAX = 2 * PAGE // A list with this many rows gets no more, until those that no longer wait are cleared.
 const EVERY_MS = 3_000
-const HISTORY_EVERY_MS = 15_000
+const FILTERED_EVERY_MS = 10_000 // The platform reads all rows for one of the `FILTERS`.
+const FILTERS = ['agent', 'person', 'cause']
 const KINDS = {
   '': 'All kinds', approval: 'Approvals', question: 'Questions', login: 'Logins', doubt: 'Effects in doubt', budget: 'Budgets',
   'failed,stalled': 'Failed work', 'failed_run,abandoned,dropped,failing_update': 'Stranded work', event: 'Outside events', restored: 'Restored work',
@@ -22,77 +30,92 @@ const KINDS = {
 
 const query = () => new URLSearchParams(location.search)
 
+/** @type {(names: string[]) => Record<string, string>} */
+const given = names => Object.fromEntries([...query()].filter(([name, value]) => value && names.includes(name)))
+
 /** Return the API path of the list that the page's URL selects. */
 function listPath() {
-  const [asked, wanted] = [query(), new URLSearchParams({limit: String(PAGE)})]
-  const isHistory = asked.has('history')
-  for (const name of isHistory ? ['all', 'after'] : ['all', 'after', 'kind', 'agent']) {
-    if (asked.get(name)) wanted.set(name, asked.get(name) ?? '')
+  const limit = `${PAGE}`
+  if (query().has('history')) {
+    return `/inbox/history?${new URLSearchParams({limit, all: `${!query().get('own')}`, details: 'true', ...given(['after', 'person'])})}`
   }
-  if (asked.get('kind') === 'event') wanted.set('all', 'true') // No person decides an outside event, so only `all` lists events.
-  return isHistory ? `/inbox/history?${wanted}` : `/approvals?${wanted}&failed=${!asked.get('kind')}`
+  // No person decides an outside event, so the inbox's own route omits them.
+  if (query().get('kind') === 'event') return `/approvals?${new URLSearchParams({limit, all: 'true', ...given(['after', 'kind', 'agent'])})}`
+  return `/inbox?${new URLSearchParams({limit, ...given(['after', 'kind', ...FILTERS])})}`
 }
 
-/** @type {(changes: Record<string, string>) => string} */
-const inboxAddress = changes => address(changes, query().has('inbox') ? location.search : `inbox&${query()}`)
+/** Name this page in the URL. A notification's link names only an item, which may be a group of failed or stalled messages. */
+function completeAddress() {
+  const [, kind, cause, agent] = /^(failed|stalled):([^:]*):(.*)$/s.exec(query().get('approval') ?? '') ?? []
+  const from = query().has('inbox') ? location.search : `inbox&${query()}`
+  history.replaceState(null, '', address(kind ? {approval: '', kind: 'failed,stalled', cause, agent} : {}, from))
+}
 
 /**
- * The buttons for a selection. Each has the kinds of row that it decides, and the arguments of its request.
- * @type {{name: string, verb: string, done: string, noun: string, kinds: string[], said?: object, bad?: boolean, told?: string}[]}
+ * Return what tells a row from the others. A run's id may name its failure and each of its budgets.
+ * @param {Wait} row
  */
-const CHOICES = [
-  {name: 'Approve', verb: 'approve', done: 'approved', noun: 'request', kinds: ['approval']},
-  {name: 'Deny', verb: 'deny', done: 'denied', noun: 'request', kinds: ['approval'], bad: true},
-  {name: 'Happened', verb: 'resolve', done: 'resolved', noun: 'effect', kinds: ['doubt'], said: {happened: true},
-    told: 'They are not done again. Check the outside system first: this cannot be taken back.'},
-  {name: 'Did not happen', verb: 'resolve', done: 'resolved', noun: 'effect', kinds: ['doubt'], said: {happened: false}, bad: true,
-    told: 'Work that waits for them does them now. Check the outside system first: this cannot be taken back.'},
-  {name: 'Continue', verb: 'continue', done: 'continued', noun: 'item', kinds: ['failed_run', 'abandoned', 'dropped']},
-  {name: 'Dismiss', verb: 'dismiss', done: 'dismissed', noun: 'item', kinds: ['failed_run', 'abandoned', 'dropped'], bad: true,
-    told: 'Nothing runs, and nothing is undone.'},
-]
-
-/** @type {(row: Wait) => boolean} */
-const isPickable = row => row.mine && CHOICES.some(choice => choice.kinds.includes(row.kind))
-
-/** @type {(amount: number) => string} */
-const figure = amount => amount.toLocaleString('en', {maximumFractionDigits: 6})
+const keyOf = row => `${row.kind} ${row.id} ${row.status?.budget ?? ''}`
 
 /** @param {any} app */
 export function inboxPage(app) {
-  /** @type {{path: string, rows: any[], total: number, next: string}} */
-  let list = {path: '', rows: [], total: 0, next: ''}
+  /** @type {{path: string, rows: any[], gone: Set<string>, total: number, next: string}} */
+  let list = {path: '', rows: [], gone: new Set(), total: 0, next: ''}
   let problem = ''
   /** @type {Set<string>} */
   const picked = new Set()
-  /** @type {{words: string, noun: string, outcomes: Outcome[]} | null} */
+  let picksAll = false // Whether the selection is everything that the filters match, also on other pages.
+  /** @type {{choice: Choice, outcomes: Outcome[]} | null} */
   let several = null
   /** @type {ReturnType<typeof waitPane> | null} */
   let pane = null
 
+  /** @returns {Wait[]} */
+  const waiting = () => (list.path === listPath() ? list.rows.filter(row => !list.gone.has(keyOf(row))) : [])
+
+  /** @param {AbortSignal} signal */
+  async function read(signal) {
+    const [path, before] = [listPath(), list]
+    const answer = await request(path, {signal})
+    const [page, next] = [await bodyOf(answer), answer.headers.get('AIP-Next') ?? '']
+    const shown = path === before.path && !query().has('history') ? before.rows : []
+    const fresh = new Map(page.map((/** @type {Wait} */ row) => [keyOf(row), row]))
+    const missing = shown.filter(row => !fresh.has(keyOf(row)) && !before.gone.has(keyOf(row)))
+    if (next && missing.length && path.startsWith('/inbox')) { // Other rows may have pushed these to the next page.
+      for (const row of await get(`/inbox?${new URLSearchParams(missing.map(({id}) => ['id', id]))}`, {signal})) fresh.set(keyOf(row), row)
+    }
+    if (list !== before) return
+    const known = new Set(shown.map(keyOf))
+    list = {
+      path, next, total: Number(answer.headers.get('AIP-Total')), gone: new Set([...known].filter(key => !fresh.has(key))),
+      rows: [...shown.map(row => fresh.get(keyOf(row)) ?? row), ...page.filter((/** @type {Wait} */ row) => !known.has(keyOf(row)))].slice(0, SHOWN_MAX),
+    }
+  }
+
+  completeAddress()
   const reading = keep(async (/** @type {AbortSignal} */ signal) => {
-    const path = listPath()
     try {
-      const answer = await request(path, {signal})
-      const rows = exactly(await answer.text())
-      list = {path, rows, total: Number(answer.headers.get('AIP-Total')), next: answer.headers.get('AIP-Next') ?? ''}
+      await read(signal)
       problem = ''
     } catch (/** @type {any} */ error) {
-      if (!error.status || error.status === 401) throw error
-      problem = capital(error.message)
+      if (!error.status || error.status === 401 || (error.status >= 500 && list.path === listPath())) throw error
+      problem = capital(withoutShell(error.message))
     }
     app.later(0)
-    return query().has('history') ? HISTORY_EVERY_MS : EVERY_MS
+    return query().has('history') && !problem ? Infinity : Object.keys(given(FILTERS)).length ? FILTERED_EVERY_MS : EVERY_MS
   }, EVERY_MS)
 
-  /** @returns {any[]} */
-  const rows = () => (list.path === listPath() ? list.rows : [])
-  /** @returns {Wait[]} */
-  const chosen = () => rows().filter(row => picked.has(row.id) && isPickable(row))
+  function startAfresh() {
+    list = {...list, path: ''}
+    picked.clear()
+    picksAll = false
+    reading.now()
+    app.draw()
+  }
 
   function onward() {
-    const next = rows().find(row => row.mine && row.id !== pane?.id)
-    return next ? html`<p><a class="button" href=${inboxAddress({approval: next.id})}>Open the next</a></p>` : nothing
+    const next = query().has('history') ? null : waiting().find(row => row.mine && row.id !== pane?.id)
+    return next ? html`<p><a class="button" href=${address({approval: next.id})}>Open the next</a></p>` : nothing
   }
 
   function open() {
@@ -103,112 +126,95 @@ export function inboxPage(app) {
     scrollTo(0, 0)
   }
 
-  /**
-   * Show every selected row in full, with the sums that they reach together. After a confirmation, decide exactly those.
-   * @param {typeof CHOICES[number]} choice
-   */
-  async function decideChosen({name, verb, done, noun, kinds, said, bad, told}) {
-    const selected = new Map(chosen().filter(row => kinds.includes(row.kind)).map(row => [row.id, row]))
-    /** @param {Outcome[]} outcomes */
-    const report = outcomes => {
-      several = {words: done, noun, outcomes}
-      picked.clear()
-      app.go(inboxAddress({approval: ''}))
-    }
-    /** @type {(items: any[]) => Outcome[]} */
-    const outcomesOf = items => items.map(item => ({wait: item.row ?? selected.get(item.id), problem: item.error}))
-    let shown
-    try {
-      shown = exactly(await (await request(`/selections/${verb}`, {method: 'POST', body: {ids: [...selected.keys()], dry_run: true, ...said}})).text())
-    } catch (/** @type {any} */ error) {
-      return report([...selected.values()].map(wait => ({wait, problem: error.message})))
-    }
-    const [checked, totals] = [outcomesOf(shown.items), shown.totals]
-    const [waits, refused] = [checked.filter(outcome => !outcome.problem).map(outcome => outcome.wait), checked.filter(outcome => outcome.problem)]
-    if (!waits.length) return report(refused)
-    /** @param {any} sum */
-    const total = sum => html`<p class="total"><b>Together ${figure(sum.amount)}</b> in ${count(sum.calls, 'call')}. The sum of ${text(sum.rule)}
-      goes from ${figure(sum.before)} to <b>${figure(sum.total)}</b>.</p>`
-    /** @param {Wait} wait */
-    const call = wait => html`<li><b>${text(titleOf(wait))}</b> <small>${joined([askerOf(wait) && `from ${askerOf(wait)}`, wait.rule])}</small>
-      ${wait.capability ? html`<p class="note">${text(wait.question)}</p>` : nothing}${wait.arguments === null ? nothing : argumentsView(wait.arguments)}</li>`
-    let isBegun = false
-    app.ask({
-      title: `${name}${said ? ':' : ''} ${count(waits.length, noun)}`, button: `${said ? 'Record' : name} ${number(waits.length)}`, bad, told,
-      body: html`${totals.map(total)}<ol class="several" tabindex="0" autofocus aria-label="Requests">${waits.map(call)}</ol>`,
-      fields: noun === 'item' ? [] : [{name: 'comment', label: said ? 'Comment' : 'Comment, which the agents read'}],
-      /** @param {{comment: string}} typed */
-      async act({comment}) {
-        if (isBegun) throw Error('The decisions are being sent')
-        isBegun = true
-        try {
-          const {items} = await post(`/selections/${verb}`, {ids: waits.map(wait => wait.id), comment, totals, ...said})
-          report([...outcomesOf(items), ...refused])
-        } finally {
-          isBegun = false
-        }
-      },
-    })
+  /** @type {(row: Wait) => boolean} */
+  const isPickable = row => row.mine && !list.gone.has(keyOf(row)) && choicesFor([row]).length > 0
+  const chosen = () => waiting().filter(row => isPickable(row) && (picksAll || picked.has(row.id)))
+
+  /** @param {Choice} choice */
+  function decideChosen(choice) {
+    const kinds = choice.kinds.filter(kind => query().get('kind')?.split(',').includes(kind) ?? true)
+    const selected = picksAll ? {kinds, ...given(FILTERS)} : chosen().filter(row => fits(choice, row))
+    app.perform(() => confirmChoice(app, choice, selected, outcomes => {
+      several = {choice, outcomes}
+      startAfresh()
+      app.go(address({approval: ''}))
+      scrollTo(0, 0)
+    }))
   }
 
   function severalView() {
     if (!several) return nothing
-    const failed = several.outcomes.filter(outcome => outcome.problem)
-    const done = several.outcomes.filter(outcome => !outcome.problem)
+    const {choice, outcomes} = several
+    const [failed, done] = [outcomes.filter(outcome => outcome.problem), outcomes.filter(outcome => !outcome.problem)]
     /** @param {Outcome} outcome */
-    const line = ({wait, problem: why}) => html`<li>${icon(why ? 'failed' : 'succeeded')}<a href=${inboxAddress({approval: wait.id})}>${text(titleOf(wait))}</a>
-      <span class=${why ? 'problem' : 'dim'}>${text(why || inBrief(wait.arguments))}</span></li>`
+    const line = ({wait, problem: why}) => html`<li>${icon(why ? 'failed' : 'succeeded')}<a href=${address({approval: wait.id})}>${text(titleOf(wait))}</a>
+      <span class="dim">${text(inBrief(wait.arguments))}</span> <span class="problem">${text(why)}</span></li>`
     const close = () => {
       several = null
       app.draw()
     }
-    return html`<section class="card outcomes" role="status"><div class="acts"><h2>${count(done.length, several.noun)} ${several.words}${
+    return html`<section class="card outcomes" role="status"><div class="acts"><h2>${count(done.length, choice.noun)} ${choice.done}${
       failed.length ? `, ${number(failed.length)} not` : ''}</h2><button class="quiet" @click=${close}>Close</button></div>
-      <ul>${[...failed, ...done].map(line)}</ul>${done.length && several.noun === 'request' ? html`<p class="note">Open a request for its receipt.</p>` : nothing}</section>`
+      <ul tabindex="0" aria-label="Outcomes">${[...failed, ...done].map(line)}</ul>
+      ${done.length && choice.noun === 'request' ? html`<p class="note">Open a request for its receipt.</p>` : nothing}</section>`
   }
+
+  /** @type {(event: Event) => HTMLInputElement} */
+  const control = event => /** @type {HTMLInputElement} */ (event.target)
 
   /** @type {(ids: string[]) => (event: Event) => void} */
   const pick = ids => event => {
-    for (const id of ids) picked[/** @type {HTMLInputElement} */ (event.target).checked ? 'add' : 'delete'](id)
+    for (const row of chosen()) picked.add(row.id)
+    for (const id of ids) picked[control(event).checked ? 'add' : 'delete'](id)
+    picksAll = false
     app.draw()
   }
 
   /** @param {Wait} wait */
   function waitRow(wait) {
-    const brief = text(wait.failure ? wait.failure.cause : inBrief(wait.arguments))
-    const about = [kindOf(wait), agentOf(wait) || wait.plan, askerOf(wait) && `from ${askerOf(wait)}`, moment(wait.since_s)]
-    return html`<li>${isPickable(wait) ? html`<label class="pick"><input type="checkbox" id="pick-${wait.id}" .checked=${picked.has(wait.id)}
-        aria-label="Select ${text(titleOf(wait))} ${brief}" @change=${pick([wait.id])}></label>` : html`<span class="pick"></span>`}
-      <a id="wait-${wait.id}" href=${inboxAddress({approval: wait.id})} aria-current=${wait.id === pane?.id}><b>${text(titleOf(wait))}</b>
-        ${brief ? html`<span class="brief">${brief}</span>` : nothing}
-        <small>${joined([...about, !wait.mine && wait.kind !== 'event' && 'for others'])}</small></a></li>`
+    const isGone = list.gone.has(keyOf(wait))
+    return html`<li class=${isGone ? 'gone' : ''}>${isPickable(wait)
+      ? html`<label class="pick"><input type="checkbox" id="pick-${wait.id}" .checked=${picksAll || picked.has(wait.id)}
+        aria-label="Select ${text(titleOf(wait))} ${text(inBrief(wait.arguments))}" @change=${pick([wait.id])}></label>` : html`<span class="pick"></span>`}
+      <a id="wait-${wait.id}" href=${address({approval: wait.id})} aria-current=${wait.id === pane?.id}>${summaryOf(wait, isGone ? 'No longer waits' : '')}</a></li>`
   }
 
   /** @type {(name: string, value: string) => void} */
-  const filter = (name, value) => app.go(inboxAddress({[name]: value, after: ''}), {replace: true})
+  const filter = (name, value) => app.go(address({[name]: value, after: ''}), {replace: true})
 
   /** @param {URLSearchParams} asked */
   function filters(asked) {
-    /** @type {(event: Event) => HTMLInputElement} */
-    const control = event => /** @type {HTMLInputElement} */ (event.target)
-    const isHistory = asked.has('history')
-    const others = html`<label class="check"><input type="checkbox" .checked=${Boolean(asked.get('all'))}
-      @change=${(/** @type {Event} */ event) => filter('all', control(event).checked ? 'true' : '')}>Also those of others</label>`
-    if (isHistory) return app.may('admin') ? html`<div class="tools">${others}</div>` : nothing
+    if (asked.has('history')) {
+      return html`<div class="tools">${personField(app)}<label class="check"><input type="checkbox" .checked=${Boolean(asked.get('own'))}
+        @change=${(/** @type {Event} */ event) => filter('own', control(event).checked ? 'true' : '')}>Only my decisions</label>${peopleView(app)}</div>`
+    }
+    const kind = asked.get('kind') ?? ''
     return html`<div class="tools"><select aria-label="Kind" @change=${(/** @type {Event} */ event) => filter('kind', control(event).value)}>${
-      Object.entries(KINDS).map(([value, name]) => html`<option value=${value} .selected=${(asked.get('kind') ?? '') === value}>${name}</option>`)}</select>
+      Object.entries({...KINDS, ...(kind in KINDS ? {} : {[kind]: capital(kind)})}).map(([value, name]) => html`<option value=${value} .selected=${kind === value}>${name}</option>`)}</select>
       <input id="search" aria-label="Agent" placeholder="Any agent" autocapitalize="off" .value=${asked.get('agent') ?? ''}
-        @change=${(/** @type {Event} */ event) => filter('agent', control(event).value.trim())}>${app.may('viewer') ? others : nothing}</div>`
+        @change=${(/** @type {Event} */ event) => filter('agent', control(event).value.trim())}>${kind === 'event' ? nothing : personField(app)}
+      ${asked.get('cause') ? html`<a class="filter" href=${address({cause: '', after: ''})}>${text(asked.get('cause'))} ✕<span class="sr"> any cause</span></a>` : nothing}
+      ${peopleView(app)}</div>`
   }
 
+  /** Render the line above the rows. It is always there and always as high, or else the rows would move. */
   function picking() {
-    if (query().get('kind') === 'restored' && rows().some(row => row.mine)) return holdButtons(app, [], reading.now)
-    const [ids, some] = [rows().filter(isPickable).map(row => row.id), chosen().length]
-    if (ids.length < 2 && !some) return nothing
-    return html`<div class="tools picking"><label class="check"><input type="checkbox" .checked=${some === ids.length}
-        .indeterminate=${some > 0 && some < ids.length} @change=${pick(ids)}>${some ? `${some} selected` : 'Select all on this page'}</label>
-      ${CHOICES.filter(choice => chosen().some(row => choice.kinds.includes(row.kind))).map(choice => html`<button
-        class=${choice.bad ? 'stop' : 'main'} @click=${() => decideChosen(choice)}>${choice.name}…</button>`)}</div>`
+    const [ids, some] = [waiting().filter(isPickable).map(row => row.id), chosen().length]
+    return html`<div class="tools picking"><label class="check"><input type="checkbox" ?disabled=${!ids.length} .checked=${some > 0 && some === ids.length}
+      .indeterminate=${some > 0 && some < ids.length} @change=${pick(ids)}>Select all on this page</label></div>`
+  }
+
+  function buttons() {
+    const rows = chosen()
+    if (!rows.length) return nothing
+    const pickAll = () => {
+      picksAll = true
+      app.draw()
+    }
+    return html`<div class="tools chosen" role="group" aria-label="Selection"><b>${picksAll ? 'All that match' : `${rows.length} selected`}</b>
+      ${(list.next || query().get('after')) && !picksAll ? html`<button class="quiet" @click=${pickAll}>Select all pages</button>` : nothing}<span class="gap"></span>
+      ${choicesFor(rows).map(choice => html`<button id="choice-${choice.verb}-${choice.name}-${choice.noun}" class=${choice.bad ? 'stop' : 'main'}
+        @click=${() => decideChosen(choice)}>${choice.name}…</button>`)}</div>`
   }
 
   /** @param {URLSearchParams} asked */
@@ -216,13 +222,14 @@ export function inboxPage(app) {
     if (problem) return html`<p class="empty">${text(problem)}</p>`
     if (list.path !== listPath()) return html`<p class="empty">Reading…</p>`
     const isHistory = asked.has('history')
-    const isNarrowed = list.next || ['kind', 'agent', 'after'].some(name => asked.get(name))
+    const isNarrowed = list.next || Object.keys(given(['kind', 'after', ...FILTERS])).length
     const none = isNarrowed ? 'Nothing here matches.' : isHistory ? 'No decisions yet.' : 'Nothing waits for you.'
-    return html`${isHistory ? nothing : picking()}${list.rows.length
-      ? html`<ul class="items">${list.rows.map(row => (isHistory ? decisionRow(row, pane?.id ?? '') : waitRow(row)))}</ul>` : html`<p class="empty">${none}</p>`}
-      ${list.next || asked.get('after') ? html`<nav class="pages" aria-label="Pages">
-        ${asked.get('after') ? html`<a href=${inboxAddress({after: ''})}>First page</a>` : nothing}
-        ${list.next ? html`<a href=${inboxAddress({after: list.next})}>Next page</a>` : nothing}</nav>` : nothing}`
+    return html`${!list.rows.length ? html`<p class="empty">${none}</p>` : html`${isHistory ? nothing : picking()}
+        <ul class="items">${list.rows.map(row => (isHistory ? decisionRow(row, pane?.id ?? '') : waitRow(row)))}</ul>`}
+      ${list.next || asked.get('after') || list.gone.size ? html`<nav class="pages" aria-label="Pages">
+        ${asked.get('after') ? html`<a href=${address({after: ''})}>First page</a>` : nothing}
+        ${list.next ? html`<a href=${address({after: list.next})}>Next page</a>` : nothing}
+        ${list.gone.size ? html`<button class="quiet" @click=${startAfresh}>Clear the ${list.gone.size} that no longer ${list.gone.size > 1 ? 'wait' : 'waits'}</button>` : nothing}</nav>` : nothing}`
   }
 
   const total = () => (query().has('history') || list.path !== listPath() ? 0 : list.total)
@@ -237,13 +244,16 @@ export function inboxPage(app) {
           <nav class="tabs" aria-label="Inbox"><a href="${CONSOLE}?inbox" aria-current=${!isHistory}>Waiting${total() ? ` (${number(total())})` : ''}</a>
             <a href="${CONSOLE}?inbox&history" aria-current=${isHistory}>History</a></nav></header>
         ${pane ? nothing : severalView()}
-        <div class="panes"><section class="card list" aria-label=${isHistory ? 'History' : 'Waiting'}>${filters(asked)}${listView(asked)}</section>
-          ${pane ? html`<article class="card item" aria-label="Item"><a class="back" href=${inboxAddress({approval: ''})}>← Back to the list</a>
+        <div class="panes"><div class="list"><section class="card" aria-label=${isHistory ? 'History' : 'Waiting'}>${filters(asked)}${listView(asked)}</section>
+            ${isHistory ? nothing : buttons()}</div>
+          ${pane ? html`<article class="card item" aria-label="Item"><a class="back" href=${address({approval: ''})}>← Back to the list</a>
             ${pane.view()}</article>` : nothing}</div></main>`
     },
     moved() {
+      completeAddress()
       open()
-      reading.now()
+      if (list.path !== listPath()) startAfresh()
+      else if (!query().has('history')) reading.now()
     },
     close() {
       reading.stop()

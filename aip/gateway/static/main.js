@@ -1,17 +1,17 @@
 // The application shell around the pages: routing, rendering, dialogs, and the Stop button that issues kill orders.
 import {html, nothing, render} from './lit-html-3.3.3.js'
-import {KEY, connection, get, post, resultOf, signIn} from './api.js'
+import {KEY, connection, get, post, signIn} from './api.js'
 import {chatPage} from './chat.js'
-import {correcting, field, fieldsOf, typedIn, valueOf} from './form.js'
+import {field, typedIn} from './form.js'
 import {inboxPage} from './inbox.js'
 import {anonymous, comeBack, logIn, loginsPage, signOn, signOut} from './logins.js'
 import {memoryPage} from './memory.js'
-import {CONSOLE, amountOf, command, loginOf, person, text} from './parts.js'
+import {CONSOLE, amountOf, command, person, text} from './parts.js'
 import {runPage} from './run.js'
 import {runsPage} from './runs.js'
 import {servicesPage} from './services.js'
 import {spendingPage} from './spending.js'
-import {staff} from './staff.js'
+import {staff, withoutShell} from './staff.js'
 import {workPage} from './work.js'
 
 const DRAW_MS = 250 // Live updates are rendered at most four times a second. User actions are rendered at once.
@@ -49,7 +49,11 @@ function draw() {
   document.title = `${page?.title() ?? 'Signed out'} · AIP`
   render(view(), document.body)
   // A render can reuse a row's element for another item, so move the focus back to the element with the same id.
-  if (focused && document.activeElement?.id !== focused) document.getElementById(focused)?.focus({preventScroll: true})
+  // If that element is gone, drop the focus, or else the next Enter would decide the other item.
+  if (focused && document.activeElement?.id !== focused) {
+    document.activeElement?.blur()
+    document.getElementById(focused)?.focus({preventScroll: true})
+  }
   const open = document.querySelector('dialog')
   if (open && !open.open) open.showModal()
 }
@@ -64,7 +68,8 @@ const app = {
     route()
   },
   may: role => ROLES.indexOf(me?.role) >= ROLES.indexOf(role),
-  has: name => PAGES[name].roles.includes(me.role) && [PAGES[name].scope].flat().some(hasScope) && !(staff.isSignedIn && name === 'logins'),
+  has: name => (PAGES[name].roles.includes(me.role) || (name === 'work' && staff.readsConversations))
+    && [PAGES[name].scope].flat().some(hasScope) && !(staff.isSignedIn && name === 'logins'),
   /** Run `work`, and show its error as a notice if it throws. Return whether it succeeded. */
   async perform(work) {
     notice = null
@@ -72,7 +77,7 @@ const app = {
       await work()
       return true
     } catch (error) {
-      notice = {bad: true, words: error.message, hint: error.hint}
+      notice = {bad: true, words: withoutShell(error.message), hint: withoutShell(error.hint)}
       return false
     } finally {
       draw()
@@ -83,36 +88,6 @@ const app = {
   ask(wanted) {
     dialog = {values: Object.fromEntries(wanted.fields.map(fieldSpec => [fieldSpec.name, fieldSpec.options?.[0] ?? ''])), ...wanted}
     draw()
-  },
-  /** Return the handlers that answer `gate`, a run's gate or a row of /approvals. The result's `mine` is true if the user may answer. */
-  answering(run, gate, then = () => {}) {
-    const answer = async body => {
-      const [work, name] = (gate.id ?? `${run}/${gate.task}`).split(/\/(.*)/s)
-      await post(`/approvals/${work}/${encodeURIComponent(name)}`, {approve: true, totals: gate.totals, ...body})
-      then()
-    }
-    const doubt = gate.kind === 'doubt' ? gate.id : gate.doubt
-    const resolve = happened => app.ask({
-      title: happened ? 'It happened' : 'It did not happen', button: 'Record', bad: !happened,
-      told: `${happened ? 'It is not done again, and the work continues with this result.' : 'Work that waits for it does it now.'}
-        Check the outside system first: this cannot be taken back.`,
-      fields: [...(happened ? [{name: 'result', label: 'Result, in words or as JSON: paid, or {"id": 7}'}] : []), {name: 'comment', label: 'Comment'}],
-      act: async ({result, comment}) => {
-        await post(`/effects/${encodeURIComponent(doubt)}/resolve`, {happened, result: resultOf(result ?? '', gate.schema), comment})
-        then()
-      },
-    })
-    const isNamed = gate.excluded !== me?.person && gate.approvers.some(approver => approver === me?.person || approver.startsWith('role:'))
-    return {
-      mine: gate.mine ?? (app.may('operator') && (isNamed || !gate.approvers.length)),
-      resolve: doubt && resolve,
-      correct: () => app.ask(correcting(gate, answer)),
-      decide: yes => yes ? app.perform(() => answer({}))
-        : app.ask({title: gate.question, fields: [{name: 'comment', label: 'Comment'}], button: gate.schema ? 'Decline' : 'Deny',
-          act: ({comment}) => answer({approve: false, comment})}),
-      answer: () => loginOf(gate) ? app.logIn(loginOf(gate)) : app.ask({title: gate.question, fields: fieldsOf(gate.schema), button: 'Answer',
-        act: values => answer({answer: valueOf(gate.schema, values)})}),
-    }
   },
   /**
    * Render the warning that a budget is used up, or nearly so, with a button to raise it.
@@ -173,7 +148,11 @@ function dialogView() {
   }
   const submit = async event => {
     event.preventDefault()
-    if (await app.perform(() => act(typedIn(event.target)))) close()
+    const asked = dialog
+    if (asked.isSending) return
+    asked.isSending = true
+    if (await app.perform(() => act(typedIn(event.target))) && dialog === asked) close()
+    asked.isSending = false
   }
   const change = event => {
     dialog.values = typedIn(event.currentTarget)
@@ -264,7 +243,14 @@ addEventListener('click', event => {
   event.preventDefault()
   app.go(to)
 })
+// The second click of a double click would repeat an act, or hit a button that has only just appeared. So would an Enter that is held.
+addEventListener('click', event => {
+  if (event.detail < 2 || !event.target.closest('button')) return
+  event.preventDefault()
+  event.stopPropagation()
+}, {capture: true})
 addEventListener('keydown', event => {
+  if (event.key === 'Enter' && event.repeat && !event.target.closest('textarea')) event.preventDefault()
   if (event.key !== '/' || event.target.closest('input, select, textarea, dialog')) return
   event.preventDefault()
   document.querySelector('#search, #message')?.focus()

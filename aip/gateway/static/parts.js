@@ -104,17 +104,14 @@ export function address(changes, from = location.search) {
 export const exact = value => JSON.stringify(value, null, 2).replace(/(?!\n)[\p{C}\p{Zl}\p{Zp}]/gu,
   char => char.split('').map(half => `\\u${half.charCodeAt().toString(16).padStart(4, '0')}`).join(''))
 
-/** Render a request to a person: a gate, a call that needs approval, or an agent's question. `mine` is true if the user may answer. */
-export function question(gate, about, {mine, decide, answer, resolve, correct}) {
-  // Approve ignores the second click of a double click (`event.detail`), which would approve the next row after it has moved up.
+/** Render a request in a chat: a call that needs approval, or an agent's question. `mine` is true if the user may answer. */
+export function question(gate, about, {mine, decide, answer, correct}) {
   const asks = Boolean(gate.schema)
-  const details = gate.id && gate.since_s ? html` · <a href=${address({approval: gate.id}, 'inbox')}>Details</a>` : nothing
   return html`<section class="ask" aria-label="Question of ${text(gate.task || gate.message || gate.id)}">
-    <div><b>${text(loginOf(gate) ? gate.question.split(' Log in at ')[0] : gate.question)}</b><span class="dim">${about}${details}</span></div>
+    <div><b>${text(loginOf(gate) ? gate.question.split(' Log in at ')[0] : gate.question)}</b><span class="dim">${about}</span></div>
     ${!mine ? html`<span class="dim">waits for ${gate.approvers.map(person).join(', ') || (gate.message ? person(gate.requested_by) || 'its sender' : 'an operator')}</span>`
-    : resolve ? html`<button @click=${() => resolve(true)}>It happened…</button><button @click=${() => resolve(false)}>It did not…</button>`
     : asks ? html`<button class="main" @click=${answer}>${loginOf(gate) ? 'Log in' : 'Answer…'}</button><button @click=${() => decide(false)}>Decline${loginOf(gate) ? '' : '…'}</button>`
-    : html`<button class="main" @click=${event => event.detail > 1 || decide(true)}>Approve</button>${
+    : html`<button id="approve-${gate.id}" class="main" @click=${() => decide(true)}>Approve</button>${
       gate.agent && gate.arguments ? html`<button @click=${correct}>Correct…</button>` : nothing}<button @click=${() => decide(false)}>Deny…</button>`}
     ${gate.agent && gate.arguments !== null ? html`<figure class="call"><figcaption><code>${text(gate.agent)}.${text(gate.capability)}</code></figcaption>
       <pre tabindex="0" role="group" aria-label="Arguments">${exact(gate.arguments)}</pre></figure>` : nothing}

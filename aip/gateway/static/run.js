@@ -4,9 +4,10 @@ import {badge, watchActivity} from './activity.js'
 import {follow, get, keep, post} from './api.js'
 import {graph, took} from './graph.js'
 import {
-  address, bar, command, count, duration, figure, icon, moment, money, now, number, ORDER, person, question, shares, text, tone,
+  address, bar, command, count, duration, figure, icon, moment, money, now, number, ORDER, person, shares, text, tone,
 } from './parts.js'
 import {rehearsalView} from './rehearsal.js'
+import {askToCancel, gatesView} from './runs.js'
 import {LINES, taskView} from './task.js'
 import {filters} from './filters.js'
 import {callsView, callView, watchTranscripts} from './transcript.js'
@@ -92,10 +93,7 @@ export function runPage(app, id) {
   // The run
 
   const act = verb => () => app.perform(() => post(`${path}/${verb}`))
-  const cancel = () => app.ask({
-    title: `Cancel ${state.run.plan}?`, told: 'Running tasks are stopped. Finished tasks with a compensation are undone.',
-    fields: [{name: 'reason', label: 'Reason'}], button: 'Cancel the run', act: ({reason}) => post(`${path}/cancel`, {reason}),
-  })
+  const cancel = () => app.perform(() => askToCancel(app, id, state.run))
 
   function header(run, states) {
     const counts = shares(states)
@@ -120,9 +118,7 @@ export function runPage(app, id) {
   }
 
   const asks = run => html`
-    ${run.gates.map(gate => question(
-      gate, html`${text(gate.task)}${gate.expires_at_s ? ` · until ${moment(gate.expires_at_s)}` : ''}`, app.answering(id, gate),
-    ))}
+    ${gatesView(id, run)}
     ${ENDED.has(run.state) ? nothing : state.budgets.map(wait => app.outOfBudget(id, wait.status, text(wait.question), budgets.now))}
     ${run.state === 'paused' && run.moved_by === 'budget' && !state.budgets.length
       ? app.outOfBudget(id, {spent: run.spend.spent.usd_micro ?? 0, limit: run.spend.limits.usd_micro}, text(run.reason)) : nothing}`

@@ -1,14 +1,13 @@
-// The Runs page: the items that wait for a person, followed by the list of runs, newest first.
+// The Runs page: the list of runs, newest first. Only the inbox decides what waits, so this page and a run's page link there.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {failures, fares, watchHealth} from './activity.js'
-import {exactly, get, keep, request} from './api.js'
-import {failure} from './failures.js'
-import {isStranded} from './stranded.js'
-import {address, bar, command, count, duration, figure, icon, joined, moment, money, now, number, person, question, text, tone} from './parts.js'
+import {bodyOf, get, keep, post, request} from './api.js'
+import {address, bar, command, count, duration, figure, icon, moment, money, now, number, person, text, tone} from './parts.js'
 import {quotaFigures} from './spending.js'
+import {staff} from './staff.js'
 
 const PAGE = 50
-const WAITING = 5 // The number of waiting items shown until the user asks for more.
+const GATES = 5 // The most waiting tasks that a run's page names.
 const EVERY_MS = 2_000
 const MONEY_EVERY_MS = 60_000
 const STATES = {
@@ -21,8 +20,10 @@ const STATES = {
   cancelled: 'Cancelled',
 }
 
+const totalOf = ({headers}) => Number(headers.get('AIP-Total'))
+
 export function runsPage(app) {
-  const state = {runs: null, total: 0, waiting: [], allWaiting: 0, shown: WAITING, project: null}
+  const state = {runs: null, total: 0, waiting: 0, project: null}
   const query = () => new URLSearchParams(location.search)
 
   async function read(signal) {
@@ -34,11 +35,8 @@ export function runsPage(app) {
       wanted.set('since_s', day.getTime() / 1000)
       wanted.set('until_s', day.setDate(day.getDate() + 1) / 1000)
     }
-    const [answer, waiting] = await Promise.all([
-      request(`/runs?${wanted}`, {signal}), request(`/approvals?all=true&failed=true&limit=${state.shown}`, {signal}),
-    ])
-    const total = ({headers}) => Number(headers.get('AIP-Total'))
-    Object.assign(state, {runs: await answer.json(), total: total(answer), waiting: exactly(await waiting.text()), allWaiting: total(waiting)})
+    const [answer, waiting] = await Promise.all([request(`/runs?${wanted}`, {signal}), request('/inbox?limit=0', {signal})])
+    Object.assign(state, {runs: await bodyOf(answer), total: totalOf(answer), waiting: totalOf(waiting)})
     app.later()
   }
 
@@ -51,29 +49,8 @@ export function runsPage(app) {
 
   const change = name => event => app.go(address({[name]: event.target.value, before: ''}), {replace: true})
 
-  const more = () => {
-    state.shown += PAGE
-    reading.now()
-  }
-
-  const today = () => (state.project?.today
-    ? html`<dl>${figure('Spent today', money(state.project.today.spent))}${quotaFigures(state.project)}</dl>` : nothing)
-
-  const waits = wait => {
-    const link = wait.run ? html`<a href=${address({run: wait.run, task: wait.task}, '')}>${text(wait.plan) || 'its run'}</a> · ` : nothing
-    if (wait.kind === 'budget') return app.outOfBudget(wait.run, wait.status ?? {spent: wait.usd_micro, limit: wait.usd_micro_max}, html`${link}${text(wait.question)}`, reading.now)
-    if (wait.failure) return failure(app, wait.failure, reading.now)
-    if (isStranded(wait) || wait.kind === 'restored') {
-      return html`<section class="ask" aria-label="${isStranded(wait) ? 'Stranded' : 'Restored'} work ${text(wait.id)}"><div><b>${text(wait.question)}</b>
-        <span class="dim">${link}${joined([wait.capability, wait.requested_by && `from ${person(wait.requested_by)}`, `since ${moment(wait.since_s)}`])} ·
-          <a href=${address({approval: wait.id}, 'inbox')}>Details</a></span></div></section>`
-    }
-    const facts = [
-      text(wait.task), wait.key && `${text(wait.agent)}, key ${text(wait.key)}`, wait.requested_by && `from ${person(wait.requested_by)}`, `since ${moment(wait.since_s)}`,
-      wait.expires_at_s && `until ${moment(wait.expires_at_s)}`,
-    ]
-    return question(wait, html`${link}${facts.filter(Boolean).join(' · ')}`, app.answering(wait.run, wait, reading.now))
-  }
+  const figures = () => html`<dl>${figure('Waiting', html`<a class="waits" href=${address({}, 'inbox')}>${number(state.waiting)} in the Inbox</a>`)}
+    ${state.project?.today ? html`${figure('Spent today', money(state.project.today.spent))}${quotaFigures(state.project)}` : nothing}</dl>`
 
   const row = run => {
     const ended = run.finished_at_s ?? (tone(run.state) === 'busy' ? now() : null)
@@ -94,8 +71,8 @@ export function runsPage(app) {
   const table = asked => {
     const last = state.runs.at(-1)?.run
     if (!state.runs.length) {
-      const none = html`No runs yet. Start one: <code>aip submit plan.yaml</code>`
-      return html`<p class="empty">${location.search ? 'No run matches.' : none}</p>`
+      const none = html`No runs yet.${staff.isSignedIn ? nothing : html` Start one: <code>aip submit plan.yaml</code>`}`
+      return html`<p class="empty">${[...asked.values()].some(Boolean) ? 'No run matches.' : none}</p>`
     }
     return html`<table><thead><tr><th>Run</th><th>Progress</th><th class="num">Started</th><th class="num wide">Took</th>
         <th class="num">Cost</th><th class="wide">By</th></tr></thead><tbody>${state.runs.map(row)}</tbody></table>
@@ -105,16 +82,13 @@ export function runsPage(app) {
   }
 
   return {
-    title: () => (state.allWaiting ? `(${state.allWaiting}) Runs` : 'Runs'),
+    title: () => (state.waiting ? `(${number(state.waiting)}) Runs` : 'Runs'),
     view() {
       const asked = query()
       const states = (asked.get('state') ?? '').split(',').map(stateName => ['state', stateName])
       const typed = [...states, ...['search', 'by'].map(name => [name, asked.get(name)])].filter(([, value]) => value)
       return html`<main id="main">
-        <header class="top"><h1>Runs</h1>${today()}</header>
-        ${state.waiting.length ? html`<section class="waiting" aria-label="Waiting for you">${state.waiting.map(waits)}
-          ${state.allWaiting > state.waiting.length ? html`<button class="more quiet" @click=${more}>
-            ${number(state.allWaiting - state.waiting.length)} more that wait</button>` : nothing}</section>` : nothing}
+        <header class="top"><h1>Runs</h1>${figures()}</header>
         <section class="card">
           <div class="tools"><input type="search" id="search" aria-label="Search runs" placeholder="Search  /"
               .value=${asked.get('search') ?? ''} @input=${change('search')}>
@@ -134,6 +108,38 @@ export function runsPage(app) {
       health.stop()
     },
   }
+}
+
+/** Render the tasks of the run `id` that wait for a person or an event, each with a link to its item in the inbox. */
+export function gatesView(id, {gates, plan}) {
+  const link = gate => html`<section class="ask" aria-label="Question of ${text(gate.task)}">
+    <div><b>${text(gate.capability || gate.question)}</b><span class="dim">${text(gate.task)}${gate.expires_at_s ? ` · until ${moment(gate.expires_at_s)}` : ''}</span></div>
+    <a href=${address({approval: gate.doubt ?? `${id}/${gate.task}`, kind: gate.event && 'event'}, 'inbox')}>Open in the Inbox</a></section>`
+  return html`${gates.slice(0, GATES).map(link)}${gates.length > GATES
+    ? html`<p class="ask"><a href=${address({agent: plan}, 'inbox')}>${number(gates.length - GATES)} more wait in the Inbox</a></p>` : nothing}`
+}
+
+/** Count what a cancellation of the run `id` would stop, and ask for a confirmation (docs/reference/plans.md, "Cancelling"). */
+export async function askToCancel(app, id, run) {
+  const tasks = states => Object.values(run.tasks).filter(task => states.includes(task.state)).length
+  const counted = [
+    [tasks(['running']), 'running task', 'stopped'], [tasks(['waiting']), 'waiting task', 'withdrawn'],
+    [tasks(['ready', 'pending']), 'further task', 'never begun'], [tasks(['succeeded']), 'finished task', 'undone where there is a compensation'],
+  ]
+  const isService = run.serves?.length > 0
+  const backlog = isService ? await get('/status').then(status => status.backlog, () => null) : []
+  const open = backlog?.find(row => row.project === app.me().project && row.service === run.plan) ?? {}
+  counted.push([open.running, 'message at work', 'stopped and refused', 'messages at work'], [open.ready, 'queued message', 'refused'],
+    [open.waiting, 'message that waits for a person or a time', 'withdrawn', 'messages that wait for a person or a time'])
+  const lines = counted.filter(([amount]) => amount).map(([amount, one, fate, many]) => html`<li><b>${count(amount, one, many)}</b>: ${fate}</li>`)
+  app.ask({
+    title: `Cancel ${run.plan}?`, button: isService ? 'Cancel the service' : 'Cancel the run', bad: true,
+    told: isService ? 'Its agents answer nobody until the service is started again, and a start does not bring its work back. To hold the work instead, pause it.'
+      : 'A cancellation cannot be taken back. To hold the work instead, pause it.',
+    body: html`<ul class="several" tabindex="0" autofocus aria-label="Open work">${lines.length ? lines : html`<li>${backlog ? 'No work is open now.' : 'Its open messages cannot be counted now.'}</li>`}</ul>`,
+    fields: [{name: 'reason', label: 'Reason'}],
+    act: ({reason}) => post(`/runs/${encodeURIComponent(id)}/cancel`, {reason}),
+  })
 }
 
 const quoted = word => (/^[\w,.:-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`)

@@ -1,37 +1,28 @@
-// The buttons that continue or dismiss stranded work: a failed run, an abandoned call, or the dropped times of a timer or schedule.
-// A failing update is rolled back instead of continued.
-import {html} from './lit-html-3.3.3.js'
-import {post} from './api.js'
+// The choices for stranded work: a failed run, an abandoned call, the dropped times of a timer or schedule, or a failing update.
+import {count} from './parts.js'
 
-/** @type {Record<string, string>} */
+const KINDS = ['failed_run', 'abandoned', 'dropped']
+/** @type {Record<string, (amount: number) => string>} */
 const CONTINUES = {
-  failed_run: 'The run goes on from its failed tasks, and repeats no effect.',
-  abandoned: 'The call goes on under its idempotency key, and repeats no effect. Check first that its client has not done the work under another key.',
-  dropped: 'Each dropped time runs now, and knows the time for which it was planned.',
-  failing_update: 'The service gets the plan, rules and code from before the update. Failed messages are not retried.',
+  failed_run: runs => `This continues ${count(runs, 'run')} from the failed tasks, and repeats no effect.`,
+  abandoned: calls => `This continues ${count(calls, 'call')} under the same idempotency key, and repeats no effect. Check first that no client has done the work under another key.`,
+  dropped: times => `This runs ${count(times, 'dropped time')} now. Each knows the time for which it was planned.`,
 }
+
+/** @type {(rows: import('./wait.js').Wait[]) => string} */
+const continues = rows => [...Map.groupBy(rows, row => row.kind)]
+  .map(([kind, alike]) => CONTINUES[kind](alike.reduce((sum, row) => sum + (row.count ?? 1), 0))).join(' ')
 
 /** @type {(row: {kind: string}) => boolean} */
-export const isStranded = row => row.kind in CONTINUES
+export const isStranded = row => [...KINDS, 'failing_update'].includes(row.kind)
 
-/**
- * @param {any} app
- * @param {{id: string, kind: string}} row
- * @param {(done: string) => void} then
- */
-export function strandedButtons(app, {id, kind}, then) {
-  /** @type {(action: string, verb: string, done: string, told: string) => unknown} */
-  const button = (action, verb, done, told) => html`<button @click=${() => app.ask({
-    title: `${verb} this ${kind === 'failing_update' ? 'update' : 'work'}`, button: `${verb} it`, bad: action === 'dismiss', told, fields: [],
-    async act() {
-      await post(`/stranded/${encodeURIComponent(id)}`, {action})
-      then(done)
-    },
-  })}>${verb}…</button>`
-  if (kind === 'failing_update') {
-    return html`<div class="decide"><div class="acts">${button('rollback', 'Revert', 'Rolled back', CONTINUES[kind])}${
-      button('dismiss', 'Keep', 'Kept', 'The new code stays, and this update is no longer watched.')}</div></div>`
-  }
-  return html`<div class="decide"><div class="acts">${button('continue', 'Continue', 'Continued', CONTINUES[kind])}${
-    button('dismiss', 'Dismiss', 'Dismissed', 'The work is given up. Nothing runs, and nothing is undone.')}</div></div>`
-}
+/** @type {import('./selection.js').Choice[]} */
+export const FOR_STRANDED = [
+  {name: 'Continue', verb: 'continue', done: 'continued', noun: 'item', kinds: KINDS, told: continues},
+  {name: 'Dismiss', verb: 'dismiss', done: 'dismissed', noun: 'item', kinds: KINDS, bad: true,
+    told: rows => `This gives up ${count(rows.length, 'item')}. Nothing runs, and nothing is undone.`},
+  {name: 'Revert', verb: 'rollback', done: 'rolled back', noun: 'update', kinds: ['failing_update'],
+    told: () => 'The service gets the plan, rules and code from before the update. Failed messages are not retried.'},
+  {name: 'Keep', verb: 'dismiss', done: 'kept', noun: 'update', kinds: ['failing_update'], bad: true,
+    told: () => 'The new code stays, and the update is no longer watched.'},
+]

@@ -2,6 +2,7 @@
 import {html, nothing} from './lit-html-3.3.3.js'
 import {download, get, post, save} from './api.js'
 import {address, clock, command, duration, icon, number, person, size, text} from './parts.js'
+import {withoutShell} from './staff.js'
 import {taskTranscripts} from './transcript.js'
 
 export const LINES = 200 // The number of log lines that are fetched and shown.
@@ -58,7 +59,7 @@ function error({message, hint, details}, source) {
   return html`<section class="error"><b>${text(message)}</b>
     <span class="file">${source ? `${text(source.file)}:${source.line}` : text(details?.location)}</span>
     ${source ? html`<pre tabindex="0" aria-label="Source">${lines.map(shown)}</pre>` : nothing}
-    ${hint ? html`<p>${text(hint)}</p>` : nothing}</section>`
+    ${hint ? html`<p>${text(withoutShell(hint))}</p>` : nothing}</section>`
 }
 
 const decision = ({decision, by, note}) =>

@@ -5,6 +5,7 @@ import {correcting, field, fieldsOf, typedIn, valueOf} from './form.js'
 import {markdown} from './markdown.js'
 import {cost, exact, icon, joined, loginOf, moment, question, text} from './parts.js'
 import {steps} from './transcript.js'
+import {withoutShell} from './staff.js'
 
 const CHARS = 4_000 // The most characters shown of a tool's arguments or result. The transcript has the full text.
 const LINE_CHARS = 200
@@ -122,7 +123,7 @@ export function turnView(app, turn, {resume, withdraw, rate, shown, toggle}) {
     ${sources(turn)}
     ${(turn.left_out ?? []).map(sentence => html`<p class="left-out" role="note"><b>Left out</b> ${text(sentence)}</p>`)}
     ${isOpen(turn) && !isAtWork(turn) ? turn.interrupts.map(wait => interrupt(app, wait, resume)) : nothing}
-    ${error ? html`<p class="failure"><b>${text(error.message)}</b> ${text(error.hint)}</p>` : nothing}
+    ${error ? html`<p class="failure"><b>${text(error.message)}</b> ${text(withoutShell(error.hint))}</p>` : nothing}
     <p class="facts dim">${isAtWork(turn) ? icon('running') : nothing}<span>${joined([status, !isOpen(turn) && moment(turn.at_s), ...cost(turn.usage)])}</span>
       ${turn.in_background ? html`<button class="quiet" @click=${() => withdraw(turn)}>Withdraw</button>` : nothing}
       ${turn.turn.startsWith('m-') && !isOpen(turn) ? Object.entries(RATINGS).map(([rating, label]) =>

@@ -1,51 +1,28 @@
 // The detail pane of one inbox item: everything that a person needs to decide it, and the confirmation after the decision.
 import {html, nothing} from './lit-html-3.3.3.js'
-import {exactly, get, keep, post, request} from './api.js'
+import {get, keep, post, resultOf} from './api.js'
 import {argumentsForm, argumentsView, changed, corrected, fieldsIn} from './arguments.js'
-import {USUAL_QUESTION, capital, facts, pastDecision, receiptOf} from './decisions.js'
-import {contextOf, conversationOf, filesOf} from './evidence.js'
-import {failure} from './failures.js'
-import {holdButtons} from './restored.js'
-import {displayName, staff} from './staff.js'
-import {isStranded, strandedButtons} from './stranded.js'
-import {address, count, icon, loginOf, moment, person, text} from './parts.js'
+import {REFUSED_CORRECTION, capital, facts, iconOf, pastDecision, receiptOf} from './decisions.js'
+import {contextOf, conversationOf, factsOf, filesOf} from './evidence.js'
+import {fieldsOf, valueOf} from './form.js'
+import {address, count, joined, loginOf, moment, person, text} from './parts.js'
+import {agentOf, askerOf, hasFailed, kindOf, reasonOf, titleOf} from './rows.js'
+import {HAPPENED, NOT_HAPPENED, amount, choicesFor, confirmChoice, inFull} from './selection.js'
+import {displayName, staff, withoutShell} from './staff.js'
 
 /**
- * An inbox item, which is a row of GET /v1/approvals.
+ * An inbox item, which is a row of GET /v1/inbox. The row of an outside event lacks `reason`, `cause`, `verbs` and `acts`.
  * @typedef {{id: string, kind: string, question: string, approvers: string[], agent: string, capability: string, arguments: any,
  *   schema: any, run: string, plan: string, task: string, message: string, expires_at_s: number | null, requested_by: string,
- *   since_s: number | null, mine: boolean, totals?: object[], rule: string, condition: string, description: string, takes: any, correctable: boolean, files: string[],
- *   name: string, is_private: boolean, worker: string, sender: string, key?: string, effect_arguments?: any,
- *   failure?: any, status?: any, usd_micro?: number, usd_micro_max?: number}} Wait
+ *   since_s: number | null, mine: boolean, totals: any[], rule: string, condition: string, description: string, takes: any,
+ *   correctable: boolean, fixed: string[], files: string[], name: string, is_private: boolean, worker: string, sender: string,
+ *   reason?: string, cause?: string, verbs?: string[], acts?: {effect: string, state: string}[] | null, count?: number,
+ *   key?: string, effect_arguments?: any, status?: any, usd_micro?: number, usd_micro_max?: number}} Wait
  */
 
 const EVERY_MS = 3_000
 const COMMENT_CHARS_MAX = 500
-/** @type {Record<string, string>} */
-const KINDS = {
-  approval: 'Approval', question: 'Question', doubt: 'In doubt', budget: 'Budget', failed: 'Failed', stalled: 'Stalled', event: 'Outside event',
-  restored: 'Restored', failed_run: 'Failed run', abandoned: 'Abandoned call', dropped: 'Dropped times',
-  failing_update: 'Failing update',
-}
-
-/** @type {(row: Wait) => string} */
-export const kindOf = row => (loginOf(row) ? 'Login' : KINDS[row.kind] ?? row.kind)
-
-/** @type {(row: Wait) => string} */
-export const askerOf = row => person(row.requested_by || row.sender)
-
-/** @type {(row: Wait) => string} */
-export const agentOf = row => row.failure?.agent ?? (row.agent.split('/')[0] || row.worker)
-
-/** @type {(row: Wait) => string} */
-export function titleOf(row) {
-  if (row.failure) return `${count(row.failure.count, 'message')} to ${row.failure.agent}`
-  if (row.kind === 'event') return row.name
-  if (row.kind === 'budget') return `Budget of ${row.plan}`
-  if (row.kind === 'question') return loginOf(row) ? row.question.split(' Log in at ')[0] : row.question
-  if (row.kind === 'restored' || isStranded(row)) return row.capability || row.plan || row.worker
-  return row.capability || row.question
-}
+const CORRECTION_SENT = 'Correction sent'
 
 /** @param {Wait} row */
 function stoppedBy(row) {
@@ -56,11 +33,21 @@ function stoppedBy(row) {
 }
 
 /**
- * Send the decision to approve or deny the inbox item `id`.
- * @param {string} id
- * @param {{approve: boolean, comment: string, arguments?: any, totals?: object[]}} body
+ * Return what a decision rests on. If it changes while the item is open, the person has to read the item again.
+ * @param {Wait} row
  */
-export function decide(id, body) {
+const termsOf = row => JSON.stringify([row.question, row.arguments, row.totals.map(sum => sum.total)])
+
+/** @type {(wait: Wait) => import('./arguments.js').Field[]} */
+const formOf = wait => (wait.mine && wait.correctable ? fieldsIn(wait.arguments, wait.takes) : [])
+  .map(field => ({...field, isFixed: wait.fixed.some(path => `${field.path.join('.')}.`.startsWith(`${path}.`))}))
+
+/**
+ * Approve, deny or answer the inbox item `id`.
+ * @param {string} id
+ * @param {{approve: boolean, comment?: string, arguments?: any, answer?: any, totals?: object[]}} body
+ */
+function decide(id, body) {
   const [work, name] = id.split(/\/(.*)/s)
   return post(`/approvals/${work}/${encodeURIComponent(name)}`, body)
 }
@@ -80,9 +67,9 @@ export function waitPane(app, id, then, onward) {
   let past = null
   /** @type {import('./arguments.js').Edits} */
   const edits = new Map()
-  /** @type {{files: () => unknown, context: () => unknown, conversation: () => unknown} | null} */
+  /** @type {{files: () => unknown, context: () => unknown, conversation: () => unknown, facts: ReturnType<typeof factsOf> | null} | null} */
   let evidence = null
-  const state = {isGone: false, done: '', isBusy: false, comment: '', problem: '', sent: null}
+  const state = {isGone: false, done: '', isBusy: false, comment: '', problem: '', sent: null, isRefused: false, termsRead: ''}
 
   /** @type {Wait | undefined} */
   let again
@@ -102,22 +89,22 @@ export function waitPane(app, id, then, onward) {
 
   const reading = keep(async (/** @type {AbortSignal} */ signal) => {
     if (state.done) return readAgain(signal)
-    const answer = await request(`/approvals?${new URLSearchParams({id, all: 'true', kind: Object.keys(KINDS).join()})}`, {signal})
+    const path = new URLSearchParams(location.search).get('kind') === 'event' ? '/approvals?all=true&kind=event&' : '/inbox?'
     /** @type {Wait | undefined} */
-    const found = exactly(await answer.text()).find((/** @type {Wait} */ wait) => wait.id === id)
+    const found = (await get(path + new URLSearchParams({id}), {signal})).find((/** @type {Wait} */ wait) => wait.id === id)
     if (state.done || state.isBusy) return EVERY_MS
     state.isGone = !found
     row = found ?? row
     if (!found) {
       receipt ??= receiptOf(app, id, false)
-      past ??= pastDecision(app, id)
-    }
-    if (found) {
+      past ??= pastDecision(app, id, decision => Boolean(row) && !decision) // A run's decision reaches the audit log a moment later.
+    } else {
+      state.termsRead ||= termsOf(found)
       const hasSteps = found.mine && found.kind === 'approval'
       const hasConversation = found.mine && found.is_private && staff.readsConversations
       evidence ??= {
         files: filesOf(app, found), context: hasSteps ? contextOf(app, id) : () => nothing,
-        conversation: hasConversation ? conversationOf(app, found) : () => nothing,
+        conversation: hasConversation ? conversationOf(app, found) : () => nothing, facts: found.mine && staff.isSignedIn ? factsOf(app, id) : null,
       }
     }
     app.later(0)
@@ -129,6 +116,8 @@ export function waitPane(app, id, then, onward) {
     state.done = words
     receipt?.stop()
     receipt = hasReceipt ? receiptOf(app, id, true) : null
+    past?.stop()
+    past = words === CORRECTION_SENT ? pastDecision(app, id, decision => decision?.decision !== REFUSED_CORRECTION && !receipt?.hasOutcome()) : null
     then()
     app.draw()
     document.getElementById('item')?.focus()
@@ -137,15 +126,18 @@ export function waitPane(app, id, then, onward) {
   /** @type {(wait: Wait, approve: boolean) => Promise<void>} */
   async function send(wait, approve) {
     if (state.isBusy) return
-    Object.assign(state, {isBusy: true, problem: ''})
+    Object.assign(state, {isBusy: true, problem: '', isRefused: false})
     try {
-      const fields = wait.correctable ? fieldsIn(wait.arguments, wait.takes) : []
+      const fields = formOf(wait)
       const edited = approve && changed(fields, edits).length ? {arguments: corrected(wait.arguments, fields, edits)} : null
       await decide(id, {approve, comment: state.comment, totals: wait.totals, ...edited})
       state.sent = edited?.arguments ?? wait.arguments
-      finish(!approve ? 'Denied' : edited ? 'Approved with corrections' : 'Approved', true)
+      finish(!approve ? 'Denied' : edited ? CORRECTION_SENT : 'Approved', true)
     } catch (/** @type {any} */ error) {
-      state.problem = [capital(error.message), capital(error.hint ?? '')].filter(Boolean).join('. ')
+      state.isRefused = error.status < 500
+      state.problem = error.status === 404 ? 'This no longer waits.'
+        : [error.message, error.hint].map(words => capital(withoutShell(words))).filter(Boolean).join('. ')
+      reading.now()
     } finally {
       state.isBusy = false
       app.draw()
@@ -154,37 +146,73 @@ export function waitPane(app, id, then, onward) {
 
   /** @param {Wait} wait */
   function approving(wait) {
-    const changes = wait.correctable ? changed(fieldsIn(wait.arguments, wait.takes), edits).length : 0
+    const changes = changed(formOf(wait), edits).length
+    const hasChanged = termsOf(wait) !== state.termsRead
     /** @param {Event} event */
     const type = event => { state.comment = /** @type {HTMLInputElement} */ (event.target).value }
     const undo = () => {
       edits.clear()
       app.draw()
     }
+    const accept = () => {
+      state.termsRead = termsOf(wait)
+      app.draw()
+    }
     return html`<div class="decide"><div class="field"><label for="comment">Comment, which the agent reads</label>
         <input id="comment" maxlength=${COMMENT_CHARS_MAX} autocomplete="off" .value=${state.comment} @input=${type}></div>
       ${state.problem ? html`<p class="problem" role="alert">${text(state.problem)}</p>` : nothing}
-      <div class="acts"><button class="main" @click=${() => send(wait, true)}>${changes ? `Approve with ${count(changes, 'correction')}` : 'Approve'}</button>
+      <div class="acts">${wait.verbs?.includes('approve') ? html`<button class="main" ?disabled=${hasChanged || evidence?.facts?.isKnown() === false} @click=${() => send(wait, true)}>${
+  changes ? `Approve with ${count(changes, 'correction')}` : 'Approve'}</button>` : nothing}
         <button class="stop" @click=${() => send(wait, false)}>Deny</button>
-        ${changes ? html`<button @click=${undo}>Undo</button>` : nothing}</div></div>`
+        ${changes ? html`<button @click=${undo}>Undo</button>` : nothing}</div>
+      ${hasChanged ? html`<p class="ask" role="alert"><span><b>This request has changed since you opened it.</b> Read it again.</span>
+        <button @click=${accept}>I have read it</button></p>` : nothing}</div>`
   }
+
+  /** @type {(wait: Wait, happened: boolean) => void} */
+  const resolve = (wait, happened) => app.ask({
+    title: happened ? 'It happened' : 'It did not happen', button: 'Record', bad: !happened,
+    told: (happened ? HAPPENED : NOT_HAPPENED).told?.([wait]), body: inFull([wait]),
+    fields: [...(happened ? [{name: 'result', label: 'Result, in words or as JSON: paid, or {"id": 7}'}] : []), {name: 'comment', label: 'Comment'}],
+    /** @param {{result?: string, comment: string}} typed */
+    async act({result = '', comment}) {
+      await post(`/effects/${encodeURIComponent(id)}/resolve`, {happened, result: resultOf(result, wait.schema), comment})
+      finish('Recorded')
+    },
+  })
+
+  /** @param {Wait} wait */
+  function answering(wait) {
+    /** @type {(body: Parameters<typeof decide>[1]) => Promise<void>} */
+    const reply = body => decide(id, body).then(() => finish('Sent'))
+    const answer = () => (loginOf(wait) ? app.logIn(loginOf(wait)) : app.ask({title: wait.question, button: 'Answer', fields: fieldsOf(wait.schema),
+      act: (/** @type {object} */ values) => reply({approve: true, answer: valueOf(wait.schema, values)})}))
+    const decline = () => app.ask({title: wait.question, button: 'Decline', bad: true, fields: [{name: 'comment', label: 'Comment'}],
+      act: (/** @type {{comment: string}} */ {comment}) => reply({approve: false, comment})})
+    return html`<button class="main" @click=${answer}>${loginOf(wait) ? 'Log in' : 'Answer…'}</button><button @click=${decline}>Decline…</button>`
+  }
+
+  /** @type {(wait: Wait) => (choice: import('./selection.js').Choice) => unknown} */
+  const choosing = wait => choice => html`<button @click=${() => app.perform(() => confirmChoice(app, choice, [wait], ([{problem}]) => {
+    reading.now()
+    if (problem) throw Error(capital(problem))
+    finish(capital(choice.done))
+  }))}>${choice.name}…</button>`
 
   /** @param {Wait} wait */
   function actions(wait) {
     if (wait.kind === 'event') return html`<p class="note">No person decides this. The work continues when the event is delivered.</p>`
-    if (wait.failure) return failure(app, wait.failure, () => { then(); reading.now() })
     if (wait.kind === 'budget') {
       return app.outOfBudget(wait.run, wait.status ?? {spent: wait.usd_micro, limit: wait.usd_micro_max}, text(wait.plan), () => finish('Budget raised'))
     }
-    if (!wait.mine) return html`<p class="note">${wait.kind === 'restored' ? 'An operator releases this work, or ends it.' : 'You may not decide this.'}</p>`
+    if (!wait.verbs?.length) {
+      return html`<p class="note">${wait.mine ? "The platform's owner ends this hold."
+        : wait.kind === 'restored' ? 'An operator releases this work, or ends it.' : 'You may not decide this.'}</p>`
+    }
     if (wait.kind === 'approval') return approving(wait)
-    if (wait.kind === 'restored') return holdButtons(app, [wait.id], finish)
-    if (isStranded(wait)) return strandedButtons(app, wait, finish)
-    const can = app.answering(wait.run, wait, () => finish(wait.kind === 'doubt' ? 'Recorded' : 'Sent'))
-    return html`<div class="decide"><div class="acts">${can.resolve
-      ? html`<button @click=${() => can.resolve(true)}>It happened…</button><button @click=${() => can.resolve(false)}>It did not…</button>`
-      : html`<button class="main" @click=${can.answer}>${loginOf(wait) ? 'Log in' : 'Answer…'}</button>
-        <button @click=${() => can.decide(false)}>Decline…</button>`}</div></div>`
+    return html`<div class="decide"><div class="acts">${wait.kind === 'question' ? answering(wait) : wait.kind === 'doubt'
+      ? html`<button @click=${() => resolve(wait, true)}>It happened…</button><button @click=${() => resolve(wait, false)}>It did not…</button>`
+      : choicesFor([wait]).map(choosing(wait))}</div></div>`
   }
 
   /** @type {(run: string, words: string) => unknown} */
@@ -193,43 +221,60 @@ export function waitPane(app, id, then, onward) {
   /** @type {(message: string) => unknown} */
   const messageLink = message => (app.has('work') ? html`<a href=${address({work: 'transcripts', search: message}, '')}>${text(message)}</a>` : text(message))
 
+  /** @type {(wait: Wait) => unknown} */
+  const askerLink = wait => (wait.requested_by && app.has('work')
+    ? html`<a href=${address({work: 'transcripts', person: wait.requested_by}, '')}>${askerOf(wait)}</a>` : askerOf(wait))
+
   /** @param {Wait} wait */
   function waiting(wait) {
     const hasOwn = wait.effect_arguments && JSON.stringify(wait.effect_arguments) !== JSON.stringify(wait.arguments)
-    const isForm = wait.mine && wait.correctable
-    const title = titleOf(wait)
-    const isTold = [title, USUAL_QUESTION].includes(wait.question) || wait.failure || ['question', 'event'].includes(wait.kind)
-    return html`<header><span class="state ${wait.failure || isStranded(wait) ? 'bad' : 'wait'}">${kindOf(wait)}</span><h2 id="item" tabindex="-1">${text(title)}</h2>
+    const fields = formOf(wait)
+    const isForm = fields.some(field => !field.isFixed && field.control !== 'file')
+    const acts = Map.groupBy(wait.acts ?? [], act => `${act.effect} (${act.state})`)
+    return html`<header><span class="state ${hasFailed(wait) ? 'bad' : 'wait'}">${kindOf(wait)}</span><h2 id="item" tabindex="-1">${text(titleOf(wait))}</h2>
         ${wait.description ? html`<p class="description">${text(wait.description)}</p>` : nothing}</header>
-      ${isTold ? nothing : html`<p class="value">${text(wait.question)}</p>`}
-      ${facts([
-    ['Asked by', askerOf(wait)], ['User id', displayName(wait.requested_by) && text(wait.requested_by.split('/').slice(2).join('/'))], ['Agent', text(agentOf(wait))],
-    ['Stopped by', stoppedBy(wait)],
+      ${reasonOf(wait) ? html`<p class="value">${text(reasonOf(wait))}</p>` : nothing}
+      ${evidence?.facts?.view()}${facts([
+    ['Asked by', askerOf(wait) && askerLink(wait)], ['User id', displayName(wait.requested_by) && text(wait.requested_by.split('/').slice(2).join('/'))], ['Agent', text(agentOf(wait))],
+    ['Stopped by', stoppedBy(wait)], ['Cause', hasFailed(wait) && text(wait.cause)],
+    ['Sum', joined(wait.totals.map(sum => `${sum.rule}: ${amount(sum.total)} with this call's ${amount(sum.amount)}`))],
+    ['Effects so far', joined([...acts].map(([name, alike]) => `${name}${alike.length > 1 ? ` × ${alike.length}` : ''}`))],
     ['Approvers', wait.approvers.map(person).join(', ')], ['Run', (wait.plan || wait.task) && runLink(wait.run, wait.plan || wait.run)], ['Task', text(wait.task)],
-    ['Message', wait.kind === 'doubt' && wait.message ? messageLink(wait.message) : ''], ['Key', text(wait.key)],
+    ['Message', (wait.kind === 'doubt' || hasFailed(wait)) && wait.message ? messageLink(wait.message) : ''], ['Key', text(wait.key)],
     ['Since', moment(wait.since_s)], ['Expires', moment(wait.expires_at_s)],
   ])}
       ${evidence?.conversation()}${evidence?.context()}${evidence?.files()}
       ${wait.arguments === null ? nothing : html`<h3>Arguments${isForm ? html`<span>You can correct them</span>` : nothing}</h3>
-        ${isForm ? argumentsForm(fieldsIn(wait.arguments, wait.takes), edits, app.draw) : argumentsView(wait.arguments)}`}
+        ${isForm ? argumentsForm(fields, edits, app.draw) : argumentsView(wait.arguments)}`}
       ${hasOwn ? html`<h3>The effect's own arguments</h3>${argumentsView(wait.effect_arguments)}` : nothing}
       ${actions(wait)}`
   }
 
+  /** Return the heading of an item that has ended. The recipient of a call checks a correction only after the decision. */
+  function ending() {
+    const decision = past?.found()?.decision
+    if (decision === REFUSED_CORRECTION) return capital(decision)
+    if (state.done === CORRECTION_SENT && receipt?.hasOutcome()) return 'Approved with corrections'
+    return state.done || (decision ? capital(decision) : receipt?.found() ? 'Decided' : 'This no longer waits')
+  }
+
   function ended() {
-    const decided = state.done ? null : past?.found()
-    const proved = receipt?.found() || decided
     if (!state.done && !(receipt?.isKnown() && past?.isKnown())) return html`<p class="empty">Reading…</p>`
-    const title = state.done || (decided ? capital(decided.decision) : proved ? 'Decided' : 'This no longer waits')
-    return html`<header><h2 id="item" tabindex="-1">${state.done ? icon(state.done === 'Denied' ? 'failed' : 'succeeded') : nothing}${title}</h2>
-        ${state.done && row ? html`<p class="description">${text(titleOf(row))}</p>` : nothing}
-        ${decided?.has_receipt ? html`<p class="description">${text(decided.capability)}</p>` : nothing}</header>
-      ${state.done || proved ? nothing : html`<p class="dim">It was decided, it has expired, or you may not see it.
-        ${/^r-\w+$/.test(id) && app.has('runs') ? runLink(id, 'Open its run') : nothing}</p>`}
-      ${state.sent === null ? nothing : argumentsView(state.sent)}${state.done ? nothing : past?.view()}
+    const [title, decided] = [ending(), state.done ? null : past?.found()]
+    const isRefusedCorrection = title === capital(REFUSED_CORRECTION)
+    const subject = row ? titleOf(row) : decided?.kind !== 'question' && decided?.capability
+    return html`<header><h2 id="item" tabindex="-1">${state.done || decided ? iconOf(title === CORRECTION_SENT ? '' : title.toLowerCase()) : nothing}${title}${
+      decided?.by && !isRefusedCorrection && decided.kind !== 'doubt' ? ` by ${person(decided.by)}` : ''}</h2>
+        ${subject ? html`<p class="description">${text(subject)}</p>` : nothing}</header>
+      ${state.isRefused && !state.done ? html`<p class="ask" role="status">Your decision has changed nothing, since this no longer waited.</p>` : nothing}
+      ${state.done || decided || receipt?.found() ? nothing : html`<p class="dim">${row ? 'Another person has dealt with it, or its work has gone on or ended.'
+    : 'It was decided, it has expired, or you may not see it.'} ${/^r-\w+$/.test(id) && app.has('runs') ? runLink(id, 'Open its run') : nothing}</p>`}
+      ${title === CORRECTION_SENT ? html`<p class="note">The agent checks the corrected call, and runs it if it is valid. Otherwise the request waits again.</p>` : nothing}
+      ${isRefusedCorrection ? html`<p class="problem">The corrected call was not run, and the original request was asked again.</p>` : nothing}
+      ${state.done ? (state.sent ?? row?.arguments ?? null) !== null ? argumentsView(state.sent ?? row?.arguments) : nothing : past?.view()}
       ${again ? html`<p class="ask" role="status"><span><b>This work still waits for you.</b> ${text(again.question)}
         <a href=${address({approval: again.id})}>Open it</a></span></p>` : nothing}
-      ${receipt?.view()}${state.done && !again ? onward() : nothing}`
+      ${isRefusedCorrection || title === CORRECTION_SENT ? nothing : receipt?.view()}${row && !again ? onward() : nothing}`
   }
 
   return {
@@ -238,6 +283,7 @@ export function waitPane(app, id, then, onward) {
     close() {
       reading.stop()
       receipt?.stop()
+      past?.stop()
     },
   }
 }

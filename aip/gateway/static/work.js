@@ -1,11 +1,16 @@
 // The Work page: the project's messages and transcripts, by agent and key, person, state and time.
+// For one person it also shows what waits in the inbox, and what has been decided.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {get, keep} from './api.js'
+import {decisionRow} from './decisions.js'
 import {filterFields, filters, pager} from './filters.js'
 import {address, command, icon, moment, person, text} from './parts.js'
+import {summaryOf} from './rows.js'
+import {staff, withoutShell} from './staff.js'
 import {callsView, callView, watchTranscripts} from './transcript.js'
 
 const LISTED = 50
+const CASES = 5 // The most waiting items, and the most decisions, that are shown of one person.
 const EVERY_MS = 15_000 // A filter may test all of the project's messages.
 const STATES = {
   '': 'All states', accepted: 'Accepted', working: 'Working', asking: 'Asking', held: 'Held', scheduled: 'Scheduled', done: 'Done',
@@ -43,9 +48,10 @@ const sameCommand = (words, asked) => command([words, ...Object.entries(asked).m
 
 export function workPage(app) {
   const query = () => new URLSearchParams(location.search)
-  const isMessages = () => query().get('work') !== 'transcripts'
+  // Staff begin with transcripts, since the list of messages hides their users' conversations.
+  const isMessages = () => app.may('viewer') && (query().get('work') || (staff.isSignedIn ? 'transcripts' : 'messages')) !== 'transcripts'
   const path = () => `/messages?${new URLSearchParams({...filters(), limit: `${LISTED}`, before: query().get('before') ?? ''})}`
-  const state = {path: '', rows: [], refusal: ''}
+  const state = {path: '', rows: [], refusal: '', cases: null, opened: ''}
 
   const messages = keep(async signal => {
     if (!isMessages()) return Infinity
@@ -54,16 +60,39 @@ export function workPage(app) {
       Object.assign(state, {path: asked, rows: await get(asked, {signal}), refusal: ''})
     } catch (error) {
       if (error.status !== 400) throw error
-      Object.assign(state, {path: asked, rows: [], refusal: `${error.message}; ${error.hint}`})
+      Object.assign(state, {path: asked, rows: [], refusal: withoutShell(`${error.message}; ${error.hint}`)})
     }
     app.later(0)
   }, EVERY_MS)
   const transcripts = watchTranscripts(app, () => (isMessages() ? null : {filter: filters(), isLive: true}))
+  const cases = keep(async signal => {
+    const {person: whom} = filters()
+    if (!whom) return Infinity
+    const wanted = new URLSearchParams({person: whom, limit: `${CASES}`})
+    const [waiting, decided] = await Promise.all([`/inbox?${wanted}`, `/inbox/history?${wanted}&all=true&details=true`].map(list => get(list, {signal})))
+    state.cases = {whom, waiting, decided}
+    app.later(0)
+    return Infinity
+  }, EVERY_MS)
+
+  function casesView() {
+    const {whom, waiting = [], decided = []} = state.cases ?? {}
+    if (whom !== filters().person || !(waiting.length || decided.length)) return nothing
+    const [inbox, history] = ['inbox', 'inbox&history'].map(page => `${page}&${new URLSearchParams({person: whom})}`)
+    const card = (title, from, rows) => html`<section class="card" aria-label=${title}><div class="tools"><h2>${title}</h2>
+        ${rows.length === CASES ? html`<a href=${address({}, from)}>See all</a>` : nothing}</div>
+      ${rows.length ? html`<ul class="items">${rows}</ul>` : html`<p class="empty">Nothing.</p>`}</section>`
+    return html`<div class="cases">
+      ${card('Waiting', inbox, waiting.map(row => html`<li><a href=${address({approval: row.id}, inbox)}>${summaryOf(row)}</a></li>`))}
+      ${card('Decided', history, decided.map(row => decisionRow(row, '', history)))}</div>`
+  }
 
   const party = whole => html`<a href=${address({agent: short(whole), before: ''})}>${label(short(whole))}</a>`
   const messageRow = row => html`<tr>
     <td>${icon(ICONS[row.state] ?? row.state)}${party(row.recipient)} ${text(row.capability)}
-      <p class="line dim">${row.message}${row.due_at ? ` · due ${new Date(row.due_at * 1000).toLocaleString('en-GB')}` : ''}</p></td>
+      <p class="line dim">${row.message}${row.due_at ? ` · due ${new Date(row.due_at * 1000).toLocaleString('en-GB')}` : ''}</p>
+      ${row.cause ? html`<p class="cause"><code>${text(row.cause)}</code> ${text(withoutShell(row.reason))}
+        ${row.is_dead_letter && row.reason ? html`<a href=${address({approval: row.message}, 'inbox')}>Open in the Inbox</a>` : nothing}</p>` : nothing}</td>
     <td>${row.state}</td><td class="dim wide">${party(row.sender)}</td><td class="dim">${moment(row.accepted_at)}</td></tr>`
 
   function messagesView() {
@@ -79,7 +108,17 @@ export function workPage(app) {
   function transcriptsView() {
     const found = transcripts.found()
     const list = html`<div>${callsView(app, found)}${sameCommand('aip transcript list', filters())}</div>`
-    return found?.open ? html`<div class="two">${list}${callView(app, found.open)}</div>` : list
+    if (state.opened !== (found?.open?.id ?? '')) queueMicrotask(reveal)
+    state.opened = found?.open?.id ?? ''
+    return found?.open ? html`<div class="two">${list}<div class="beside">
+      <a class="back" href=${address({transcript: ''})}>← Back to the list</a>${callView(app, found.open)}</div></div>` : list
+  }
+
+  /** Scroll to a transcript that has opened. It is beside the top of a long list, or above the list on a narrow screen. */
+  function reveal() {
+    const panel = document.querySelector('.beside')
+    const top = panel?.getBoundingClientRect().top ?? 0
+    if (top < 0 || top > innerHeight / 2) panel.scrollIntoView()
   }
 
   // The two lists have different states and cursors, so a switch keeps only the agent, the person and the period.
@@ -88,14 +127,16 @@ export function workPage(app) {
 
   return {
     title: () => 'Work',
-    view: () => html`<main id="main"><header class="top"><h1>Work</h1>
-      <nav class="lists" aria-label="Lists">${tab('messages', 'Messages')}${tab('transcripts', 'Transcripts')}</nav></header>
-      ${isMessages() ? messagesView() : transcriptsView()}</main>`,
+    view: () => html`<main id="main"><header class="top"><h1>Work${state.cases && state.cases.whom === filters().person ? ` for ${person(state.cases.whom)}` : ''}</h1>
+      <nav class="lists" aria-label="Lists">${app.may('viewer') ? tab('messages', 'Messages') : nothing}${tab('transcripts', 'Transcripts')}</nav></header>
+      ${casesView()}${isMessages() ? messagesView() : transcriptsView()}</main>`,
     moved() {
+      if (state.cases?.whom !== filters().person) cases.now()
       messages.now()
       transcripts.now()
     },
     close() {
+      cases.stop()
       messages.stop()
       transcripts.stop()
     },

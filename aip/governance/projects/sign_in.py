@@ -25,7 +25,9 @@ from .project_store import Page
 
 CODE_S = 60.0  # A code is valid long enough for the browser to open the page.
 KEY_S = 12 * 3_600.0  # A console key is valid for one working day.
-STAFF_KEY_S = 3_600.0  # The key of an application's staff is brief, since it outlives their logout from the application.
+STAFF_KEY_S = (
+    3_600.0  # The key of an application's staff is brief, since the application may forget to end it.
+)
 STAFF_SCOPE = "staff"  # A key with this scope reaches only the routes of the console's pages.
 CONVERSATIONS_SCOPE = (
     "conversations"  # Staff with this scope may read the conversations of their application's users.
@@ -92,10 +94,11 @@ def is_open(page: Page, now: float) -> bool:
     return any(_is_of_console(key) and key.state(now) == "good" for key in page.keys.values())
 
 
-def end_all(page: Page, now: float) -> None:
-    """Revoke all console keys."""
-    for name in list(page.keys):
-        end(page, name, now)
+def end_all(page: Page, now: float, person: str = "") -> None:
+    """Revoke all console keys and unused codes, or only those of `person`."""
+    for key in list(page.keys.values()):
+        if person in ("", key.person):
+            end(page, key.id, now)
 
 
 def end(page: Page, name: str, now: float) -> None:

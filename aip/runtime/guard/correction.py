@@ -79,7 +79,7 @@ class Correction(msgspec.Struct, frozen=True):
 
     def audited(self) -> dict[str, Any]:
         """Return the correction's details for the audit log, which encrypts them with the requester's key."""
-        return {"is_corrected": True, "correction": self.in_words()}
+        return {"is_corrected": True, "correction": self.in_words(), "reopened": self.reopened}
 
     def in_words(self) -> str:
         changes = [
@@ -108,6 +108,12 @@ def correct(
     changed = {name for name in arguments if name not in before or not _same(arguments[name], before[name])}
     if not changed and before.keys() == arguments.keys():
         return None
+    for path in asked.fixed:
+        if not _same(_part(before, path), _part(arguments, path)):
+            raise InvalidPayload(
+                f"{path} cannot be corrected: the call happens once for that value",
+                hint="the approval is still open: deny it, and say in the comment which value to ask for",
+            )
     changes = {name: value for name, value in arguments.items() if name in changed or name in asked.corrected}
     if (size := len(msgspec.json.encode(changes))) > CHANGES_BYTES_MAX:
         raise InvalidPayload(f"the changes have {size} bytes, limit {CHANGES_BYTES_MAX}", hint=STAYS_OPEN)
@@ -121,6 +127,12 @@ def correct(
     about = asked.digest, asked.call, asked.key, asked.capability, asked.approvers, asked.excluded
     removed = tuple(sorted({*before, *asked.corrected} - arguments.keys()))
     return Correction(*about, by, comment[:COMMENT_CHARS_MAX], changes, removed)
+
+
+def _part(arguments: Any, path: str) -> Any:
+    for name in path.split("."):
+        arguments = arguments.get(name) if isinstance(arguments, dict) else None
+    return arguments
 
 
 def keeping_marks(sent: Any, shown: Any, corrected: Any) -> Any:

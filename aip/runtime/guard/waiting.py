@@ -212,6 +212,7 @@ def shown(wait: AnyWait | WaitRequest) -> dict[str, Any]:
         arguments = "".join(wait.pieces)
     call = {"agent": wait.agent, "capability": wait.capability, "arguments": arguments} if wait.agent else {}
     values = msgspec.structs.asdict(wait) | {"correctable": bool(wait.call), "totals": total_rows(wait)}
+    values["fixed"] = list(wait.fixed)
     values["effect_key"] = f"{wait.capability}:{wait.key}" if wait.capability and wait.key else wait.key
     values["request_digest"] = request_digest(wait, arguments)
     return call | {name: values[name] for name in ApprovalDetails.__annotations__ if values[name]}
@@ -343,7 +344,7 @@ def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
         "agent": name_in_plan(doubt.agent)
         or as_written(f"{plain_type(doubt.agent)}/{doubt.agent.partition('/')[2]}"),
         "capability": doubt.effect,
-        "arguments": _parsed(doubt.says or given),
+        "arguments": parsed_arguments(doubt.says or given),
         "schema": doubt.gives,
         "approvers": doubt.approvers,
         "run": work.get("run") or run or doubt.run,
@@ -356,11 +357,11 @@ def of_doubt(doubt: Any, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
     return {
         **row_of(doubt.id, "doubt", known),
         "key": doubt.key,
-        "effect_arguments": _parsed(given or doubt.says),
+        "effect_arguments": parsed_arguments(given or doubt.says),
     }
 
 
-def _parsed(says: str) -> Any:
+def parsed_arguments(says: str) -> Any:
     """Return the value of a JSON text. A connector's description and a text that was cut stay texts."""
     with suppress(ValueError, RecursionError):
         return json.loads(says)
@@ -387,7 +388,7 @@ def of_stranded(work: Stranded, is_mine: bool) -> StrandedRow:
         for name in ("agent", "capability", "run", "plan", "message", "project", "since_s")
     }
     known |= {
-        "arguments": _parsed(work.says),
+        "arguments": parsed_arguments(work.says),
         "requested_by": work.person,
         "mine": is_mine,
         "event": work.name,

@@ -453,6 +453,7 @@ class Review:
             call=self._call,
             key=self._sent.idempotency_key,
             takes=schema if len(json.dumps(schema, default=repr)) <= SCHEMA_BYTES_MAX else None,
+            fixed=tuple(self._terms.once_per),
             corrected=self._correction.names if self._correction and not self._refusal else (),
         )
 

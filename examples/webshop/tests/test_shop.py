@@ -16,6 +16,17 @@ def test_only_a_signed_in_user_has_an_account_and_only_staff_a_console(client, l
     assert client.get("/metrics", headers=login("manager")).status_code == 403
 
 
+def test_signing_out_of_the_shop_ends_the_key_of_the_console(client, login):
+    manager = login("manager")
+    with application(ScriptedModel("writer"), plan=PLAN):
+        code = client.post("/console-link", headers=manager).json().partition("#code=")[2]
+        key = client.post("/aip/v1/console/keys", json={"code": code}).json()["key"]
+        console = {"Authorization": f"Bearer {key}"}
+        assert client.get("/aip/v1/inbox", headers=console).is_success
+        assert client.post("/logout", headers=manager).is_success
+        assert client.get("/aip/v1/inbox", headers=console).status_code == 401
+
+
 def refund(client, headers):
     model = ScriptedModel("writer", tool_call("refund", order_id="A17"), "I have looked into it.")
     with application(model, plan=PLAN) as agents:

@@ -104,7 +104,7 @@ byId("chat").onsubmit = action(async (form) => {
   await load();
 });
 byId("console").onclick = action(async () => location.assign(await json("POST", "/console-link")));
-byId("logout").onclick = signOut;
+byId("logout").onclick = action(() => request("POST", "/logout").finally(signOut)); // This ends the console's key too.
 byId("delete").onclick = action(async () => {
   if (confirm("Delete your account and all your chats?")) await request("DELETE", "/account").then(signOut);
 });
