@@ -271,7 +271,7 @@ def test_inbox_pages_have_no_accessibility_violations(
     for name, words in (
         ("Which table?", "Answer…"),
         ("wire", "It happened…"),
-        ("1 message to office", "Retry…"),
+        ("the ledger is closed", "Retry…"),
         ("Budget", "Raise…"),
         ("ship", "floor"),
     ):

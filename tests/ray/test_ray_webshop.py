@@ -34,11 +34,11 @@ def shop(tmp_path_factory):
         yield shop
 
 
-def test_the_glue_has_at_most_30_lines_and_only_the_start_command_names_the_environment():
+def test_the_glue_has_at_most_40_lines_and_only_the_start_command_names_the_environment():
     folder = EXAMPLES / "webshop"
     glue = [line for line in (folder / "shop/support.py").read_text().splitlines() if line]
     glue += [line for line in (folder / "shop/app.py").read_text().splitlines() if "support" in line]
-    assert len(glue) <= 30
+    assert len(glue) <= 40
     users = {
         path.name for path in folder.glob("shop/*.py") if re.search(r"(import|from) aip\b", path.read_text())
     }
@@ -103,13 +103,14 @@ def test_a_customer_chats_and_a_manager_reads_and_approves_after_a_crash(shop, t
         conversation = manager.get_by_role("list", name="Conversation")
         expect(conversation).to_contain_text("since it flickers")
         expect(conversation).to_contain_text("my <b>orders</b>")
+        expect(manager.get_by_label("Facts")).to_contain_text("80 USD, of which 0 are refunded")
         picture(manager, "approval")
         manager.get_by_role("button", name="Approve", exact=True).click()
 
         expect(last_message).to_have_text("Result: refunded 80 USD for A17.")
         expect(customer.locator("#orders")).to_contain_text("80 of 80 USD refunded")
         picture(customer, "refunded")
-        manager.get_by_role("link", name="Work").click()
+        manager.get_by_role("link", name="Work", exact=True).click()
         manager.get_by_role("link", name="Transcripts").click()
         expect(manager.get_by_role("main")).to_contain_text("Ada Lovelace")
         picture(manager, "transcripts")

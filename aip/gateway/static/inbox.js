@@ -123,7 +123,7 @@ export function inboxPage(app) {
     if (id === (pane?.id ?? '')) return
     pane?.close()
     pane = id ? waitPane(app, id, reading.now, onward) : null
-    scrollTo(0, 0)
+    if (matchMedia('(max-width: 900px)').matches) scrollTo(0, 0) // Here the item takes the place of the list.
   }
 
   /** @type {(row: Wait) => boolean} */

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Annotated
 
 from fastapi import Depends
-from sqlalchemy import DateTime, ForeignKey, Text, create_engine, orm
+from sqlalchemy import DateTime, ForeignKey, Text, create_engine, orm, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from .settings import settings
@@ -63,3 +63,16 @@ class Receipt(Base):
     arguments: Mapped[str] = mapped_column(Text)
     result: Mapped[bytes | None]
     created_at: Mapped[datetime] = mapped_column(DateTime(timezone=True))
+
+
+def order_facts(request: dict) -> dict[str, str] | None:
+    """Describe the order of a refund, for the member of staff who decides on it."""
+    if request["capability"] != "refund" or not request["arguments"]:
+        return None
+    with Session() as session:
+        if (order := session.get(Order, str(request["arguments"].get("order_id")))) is None:
+            return {"Order": "There is no such order."}
+        buyer = session.scalar(select(User.full_name).filter_by(id=order.user_id)) or "A former customer"
+        warning = "" if str(order.user_id) == request["user_id"] else ", who is not the person who asks"
+        amount = f"{order.price_usd} USD, of which {order.refunded_usd} are refunded"
+        return {"Item": order.item, "Amount": amount, "Buyer": buyer + warning}

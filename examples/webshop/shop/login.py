@@ -14,6 +14,7 @@ from .database import Session, SessionDep, User
 from .settings import settings
 
 TOKEN_LIFETIME = timedelta(hours=8)
+TOKEN_KEY = jwt.Key.load(settings.secret_key, "HS256")
 
 router = APIRouter()
 Token = Annotated[str, Depends(OAuth2PasswordBearer(tokenUrl="/login"))]
@@ -25,12 +26,12 @@ def sign_in(session: SessionDep, form: Annotated[OAuth2PasswordRequestForm, Depe
     if user is None or not hmac.compare_digest(user.hash_of(form.password), user.password_hash):
         raise HTTPException(401, "The name or the password is wrong.")
     claims = {"sub": str(user.id), "exp": datetime.now(UTC) + TOKEN_LIFETIME}
-    return {"access_token": jwt.encode(claims, settings.secret_key, "HS256"), "token_type": "bearer"}
+    return {"access_token": jwt.encode(claims, TOKEN_KEY, "HS256"), "token_type": "bearer"}
 
 
 def current_user(session: SessionDep, token: Token) -> User:
     try:
-        user = session.get(User, UUID(jwt.decode(token, settings.secret_key, ["HS256"])["sub"]))
+        user = session.get(User, UUID(jwt.decode(token, TOKEN_KEY, ["HS256"])["sub"]))
     except jwt.InvalidTokenError:
         user = None
     if user is None:

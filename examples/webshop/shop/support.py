@@ -3,26 +3,12 @@
 from contextlib import asynccontextmanager
 
 from fastapi import APIRouter, Depends, HTTPException, responses
-from sqlalchemy import select
 
 import aip
 
-from .database import Order, Session, User
+from .database import order_facts
 from .login import SignedIn, Staff, check_metrics_token, current_user_id, full_names
 from .settings import ROOT, settings
-
-
-def order_facts(request: dict) -> dict[str, str] | None:
-    if request["capability"] != "refund" or not request["arguments"]:
-        return None
-    with Session() as session:
-        if (order := session.get(Order, str(request["arguments"].get("order_id")))) is None:
-            return {"Order": "There is no such order."}
-        buyer = session.scalar(select(User.full_name).filter_by(id=order.user_id)) or "A former customer"
-        warning = "" if str(order.user_id) == request["user_id"] else ", who is not the person who asks"
-        amount = f"{order.price_usd} USD, of which {order.refunded_usd} are refunded"
-        return {"Item": order.item, "Amount": amount, "Buyer": buyer + warning}
-
 
 platform = aip.connect(lazy=True)
 routes = aip.routes(
