@@ -2,6 +2,7 @@
 import {html, nothing} from './lit-html-3.3.3.js'
 import {failures, fares, watchHealth} from './activity.js'
 import {bodyOf, get, keep, post, request} from './api.js'
+import {shownState} from './orders.js'
 import {address, bar, command, count, duration, figure, icon, moment, money, now, number, person, text, tone} from './parts.js'
 import {quotaFigures} from './spending.js'
 import {staff} from './staff.js'
@@ -58,7 +59,7 @@ export function runsPage(app) {
     const parts = {good: run.tasks_done, bad: run.tasks_failed}
     return html`<tr>
       <td><a id="run-${run.run}" href=${address({run: run.run}, '')}>${icon(fares(run.state, health.of(run.run)))}<b>${text(run.plan) || 'a run'}</b>
-          <span class="dim">${run.state}</span></a>
+          <span class="dim">${shownState(run.state, run.run)}</span></a>
         ${error ? html`<div class="error line">${text(error)}</div>` : nothing}</td>
       <td class="progress">${run.tasks ? html`${bar(parts, run.tasks)}
         <span class="dim">${number(run.tasks_done)} of ${number(run.tasks)}</span>` : nothing}</td>
