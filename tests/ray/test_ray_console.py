@@ -102,10 +102,13 @@ def test_console_follows_approves_retries_and_stops_runs(
     (tmp_path / "plan.yaml").write_text(PLAN)
     run = running.submit(tmp_path / "plan.yaml", {"flag": str(flag)})
 
-    # The list shows the new run by itself, and its gate, which is approved on the spot.
+    # The list shows the new run by itself. Its page leads to the inbox, where its gate is approved.
     expect(page).to_have_url(re.compile(r"/console$"))  # The code has left the address.
-    ask = page.get_by_role("region", name="Question of sure").filter(has=page.locator(f'a[href*="{run}"]'))
-    ask.get_by_role("button", name="Approve").click()
+    page.locator(f"#run-{run}").click()
+    page.get_by_role("region", name="Question of sure").get_by_role("link").click()
+    page.get_by_role("button", name="Approve").click()
+    expect(page.get_by_role("heading", name="Approved")).to_be_visible()
+    page.locator("nav.main").get_by_role("link", name="Runs").click()
     row = page.locator(f"#run-{run}")
     expect(row).to_contain_text("failed")
     row.click()
@@ -158,9 +161,8 @@ def test_one_button_retries_the_failed_messages_of_a_cause(page: Any, link: str,
         office.reaches(office.send(id), "failed")
     office.mend()
     page.goto(f"{link.partition('/console')[0]}/console?approval=failed:user.usage:{office.name}.clerk")
-    row = page.get_by_role("region", name="Messages failed")
-    sync_api.expect(row).to_contain_text(f"2 messages to {office.name}.clerk failed")
-    row.get_by_role("button", name="Retry…").click()
-    page.get_by_role("dialog").get_by_role("button", name="Retry").click()
+    page.get_by_label("Select all on this page").check()
+    page.get_by_role("button", name="Retry…").click()
+    page.get_by_role("button", name="Retry 2").click()
     office.has_booked_once(*"ab")
-    sync_api.expect(row).to_have_count(0)
+    sync_api.expect(page.get_by_role("heading", name="2 messages retried", exact=True)).to_be_visible()

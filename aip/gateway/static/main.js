@@ -146,6 +146,7 @@ function dialogView() {
     asked.isSending = false
   }
   const change = event => {
+    if (!dialog) return // A field reports its change when the closing dialog takes the focus from it.
     dialog.values = typedIn(event.currentTarget)
     draw()
   }
@@ -239,7 +240,7 @@ addEventListener('click', event => {
 })
 // The second click of a double click would repeat an act, or hit a button that has only just appeared. So would an Enter that is held.
 addEventListener('click', event => {
-  if (event.detail < 2 || !event.target.closest('button')) return
+  if (event.detail < 2 || !event.target.closest('button, .items a')) return
   event.preventDefault()
   event.stopPropagation()
 }, {capture: true})
