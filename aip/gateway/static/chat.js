@@ -6,6 +6,7 @@ import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, get, keep, post, readOnce, request} from './api.js'
 import {upload} from './files.js'
 import {CONSOLE, address, cost, icon, joined, moment, text} from './parts.js'
+import {staff} from './staff.js'
 import {apply, isAtWork, isInForeground, isOpen, turnView} from './turn.js'
 
 const LISTED = 50 // The number of conversations listed until the user asks for more.
@@ -245,7 +246,7 @@ export function chatPage(app) {
     if (open.isMissing) return html`<p class="empty">There is no such conversation. It was deleted, or is another person's.</p>`
     if (open.id || !list.agents) return html`<p class="empty">Reading…</p>`
     if (!list.agents.length) {
-      return html`<p class="empty">${app.may('operator')
+      return html`<p class="empty">${app.may('operator') && !staff.isSignedIn
         ? html`No agent to chat with yet. Make one: <code>aip init desk --template assistant</code>` : 'No agent is offered to you yet.'}</p>`
     }
     const choice = offer => html`<li><a id="agent-${offer.agent}" href=${address({chat: offer.agent}, '')} aria-current=${offer === agent()}>

@@ -4,6 +4,7 @@ import {badge, turnsChart, watchHealth} from './activity.js'
 import {get, keep, request} from './api.js'
 import {standingOrders} from './orders.js'
 import {address, command, count, duration, figure, icon, joined, moment, now, number, person, size, text} from './parts.js'
+import {withoutShell} from './staff.js'
 
 const EVERY_MS = 5_000
 const CHARTS_EVERY_MS = 60_000 // A chart reads up to 1,200 transcripts.
@@ -115,7 +116,7 @@ export function overviewPage(app) {
       return html`<p class="calm dim">${status.found ? html`${icon('succeeded')}${none}` : 'Reading the status…'}</p>`
     }
     const row = ({what, words, link = ''}) => html`<li><b>${icon('failed')}${what}</b>
-      <p>${link ? html`<a href=${link}>${text(words)}</a>` : text(words)}</p></li>`
+      <p>${link ? html`<a href=${link}>${text(words)}</a>` : text(withoutShell(words))}</p></li>`
     return html`<section class="card troubles" aria-label="Problems"><ul>${troubles.slice(0, shown.troubles).map(row)}</ul>
       ${more('troubles', troubles.length)}</section>`
   }
@@ -136,7 +137,7 @@ export function overviewPage(app) {
     return html`<dl>${linked('Ready', open?.ready, work({state: 'ready', agent: service}), open?.ready ? `oldest ${duration(open.oldest_s)}` : '')}
       ${linked('Running', open?.running, work({state: 'running', agent: service}))}
       ${linked('Waiting', open?.waiting, work({state: 'waiting', agent: service}))}
-      ${linked('Failed', dead?.reduce((sum, row) => sum + row.count, 0), address({all: 'true', agent: service}, 'inbox'),
+      ${linked('Failed', dead?.reduce((sum, row) => sum + row.count, 0), address({kind: 'failed,stalled', agent: service}, 'inbox'),
         joined([!app.may('admin') && 'of yours', since]), true)}</dl>`
   }
 

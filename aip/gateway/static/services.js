@@ -4,6 +4,7 @@ import {badge, watchHealth} from './activity.js'
 import {get, keep} from './api.js'
 import {agentState} from './orders.js'
 import {address, command, duration, joined, moment, money, number, person, text} from './parts.js'
+import {staff} from './staff.js'
 
 const EVERY_MS = 3_000
 
@@ -48,7 +49,7 @@ export function servicesPage(app) {
     title: () => 'Services',
     view: () => html`<main id="main" class="column"><header class="top"><h1>Services</h1></header>
       ${!state.services ? empty('Reading the services…') : state.services.length ? state.services.map(serviceView)
-      : empty(html`No services yet. A plan without tasks is one: <code>aip init desk --template assistant</code>`)}
+      : empty(staff.isSignedIn ? 'No service runs.' : html`No services yet. A plan without tasks is one: <code>aip init desk --template assistant</code>`)}
       ${command('aip run list --state serving')}</main>`,
     moved: reading.now,
     close() {

@@ -203,7 +203,8 @@ function stepView(step, axis, isPriced) {
   const ended_s = step.ended_at_s ?? (step.state === 'open' ? axis.until_s : step.started_at_s)
   const {usd_micro, tokens} = step.total_usage
   const changed = step.dropped ? 'dropped by a retry' : step.corrected && 'corrected by a person'
-  const facts = joined([changed, step.from_record && 'a repeat, not done again', step.tries > 1 && `${step.tries} tries`])
+  const tries = step.tries - step.approvals.filter(({decision}) => decision !== 'waiting').length // A step begins again after each decision.
+  const facts = joined([changed, step.from_record && 'a repeat, not done again', tries > 1 && `${tries} tries`])
   const rails = Array.from({length: Math.min(step.depth, DEPTH_MAX)}, () => html`<span class="rail"></span>`)
   return html`<li aria-level=${step.depth + 1}><details ?open=${!step.hasInner && ['failed', 'waiting'].includes(step.state)}>
     <summary class="row"><span class="what">${rails}${picture(step.state)}<span><b>${text(name)}</b><span class="sr">, ${step.state}</span>${
@@ -232,9 +233,12 @@ function chat(step) {
   ]
 }
 
+/** An approval is granted by a person and by that person's role. */
+const withoutRoles = names => (names.every(name => name.startsWith('role:')) ? names : names.filter(name => !name.startsWith('role:')))
+
 const approval = ({decision, by, approvers, comment}) => html`<p class="approval">${decision === 'waiting'
   ? `Waits for ${(approvers ?? []).map(person).join(', ')}`
-  : `${decision[0].toUpperCase()}${decision.slice(1)}${by.length ? ` by ${by.map(person).join(', ')}` : ''}`}${comment
+  : `${decision[0].toUpperCase()}${decision.slice(1)}${by.length ? ` by ${withoutRoles(by).map(person).join(', ')}` : ''}`}${comment
   ? `: ${text(comment)}` : ''}</p>`
 
 const outcome = ({state, error, result}, title) =>
