@@ -254,6 +254,8 @@ def test_a_decision_is_shown_to_those_who_were_asked_too(platform, enter):
         time.sleep(0.02)
     customer.decide_approval(own[0]["id"], False)
     assert enter("operator")("inbox/decision", id=own[0]["id"]).status_code == 404
+    past = enter("admin")("inbox/decision", id=own[0]["id"]).json()
+    assert (past["record"], past["arguments"]) == ("private", None)
 
 
 def test_staff_find_users_by_name_or_id_among_those_whose_work_they_see(platform, enter):

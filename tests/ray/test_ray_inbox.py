@@ -195,7 +195,7 @@ def test_a_manager_reads_corrects_and_approves_and_others_reach_none_of_it(
         assert read(other, "receipt", row).status_code == 404
         assert other.http.get("/v1/inbox/history?all=true").json() == []
     of_admin = people("adam", Role.ADMIN).http.get("/v1/inbox/history?all=true").json()
-    assert {**last, "correction": ""} in of_admin
+    assert last in of_admin  # The call has asked admins too.
 
     past = read(manager, "decision", row).json()
     assert (past["record"], past["arguments"], past["correction"]) == (
@@ -204,8 +204,7 @@ def test_a_manager_reads_corrects_and_approves_and_others_reach_none_of_it(
         'usd = "800"',
     )
     assert [read(other, "decision", row).status_code for other in others] == [404] * len(others)
-    past = read(people("adam", Role.ADMIN), "decision", row).json()
-    assert (past["record"], past["arguments"], past["correction"]) == ("private", None, "")
+    assert read(people("adam", Role.ADMIN), "decision", row).json() == past
     found, is_private = in_transcripts(home, "", *row["id"].split("/"))  # For when the message is forgotten.
     assert found is not None
     assert (found.asked.arguments, is_private) == (row["arguments"], True)

@@ -13,6 +13,7 @@ from ...errors import Denied
 from ...governance.projects import Project, Role
 from ...governance.projects.project import user_of
 from ...governance.projects.quota import USD
+from ...governance.projects.sign_in import CONVERSATIONS_SCOPE
 
 
 class NotAllowed(Denied):
@@ -38,6 +39,11 @@ class Caller:
     def name(self) -> str:
         """The caller's name in rate limits and the audit log: their access key's id or, without a key, their user name."""
         return self.key or self.person
+
+    @property
+    def reads_conversations(self) -> bool:
+        """Whether the caller is a member of staff who may read the conversations of their application's users."""
+        return CONVERSATIONS_SCOPE in self.scopes
 
     @property
     def submitter(self) -> Submitter:

@@ -33,9 +33,7 @@ if TYPE_CHECKING:
 
 def reads_users_of(caller: Caller) -> str:
     """Return the issuer, such as `app/shop`, whose users' conversations the caller may read, or "" if there is none."""
-    from ...governance.projects.sign_in import CONVERSATIONS_SCOPE
-
-    return issuer_of(caller.person) if CONVERSATIONS_SCOPE in caller.scopes else ""
+    return issuer_of(caller.person) if caller.reads_conversations else ""
 
 
 def reading(caller: Caller, person: str, **what: str) -> tuple[str, str, dict[str, Any]]:

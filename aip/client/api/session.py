@@ -10,7 +10,6 @@ from ...errors import NotFound
 from ..connection import Connection
 from ..interface import Sent, whoami
 from .operation import Right, operation_of
-from .privacy import reads_users_of
 
 if TYPE_CHECKING:
     from aip.actors.clients.bank import BankClient
@@ -143,7 +142,7 @@ class Session(Protocol):
         """Raise `NotAllowed` unless the session has this right."""
         if (caller := self.caller) is not None:
             scope = right.scope or ("agents" if "agents" in caller.scopes or self.role == "user" else "runs")
-            is_let_in = self.role in right.also or ("reader" in right.also and reads_users_of(caller))
+            is_let_in = self.role in right.also or ("reader" in right.also and caller.reads_conversations)
             caller.may(scope, caller.role if is_let_in else caller.role.named(right.role))
 
     def tenant_named(self, project: str) -> str:
