@@ -33,9 +33,7 @@ if TYPE_CHECKING:
 
 def reads_users_of(caller: Caller) -> str:
     """Return the issuer, such as `app/shop`, whose users' conversations the caller may read, or "" if there is none."""
-    from ...governance.projects.sign_in import CONVERSATIONS_SCOPE
-
-    return issuer_of(caller.person) if CONVERSATIONS_SCOPE in caller.scopes else ""
+    return issuer_of(caller.person) if caller.reads_conversations else ""
 
 
 def reading(caller: Caller, person: str, **what: str) -> tuple[str, str, dict[str, Any]]:
@@ -59,8 +57,9 @@ def viewer_of(session: Session, *, with_users: bool = False) -> Viewer | None:
     if (caller := session.caller) is None:
         return None
     scopes, issuer = session.reader.scopes, reads_users_of(caller) if with_users else ""
+    has_tasks = "runs" in scopes and session.role != "approver"
     return Viewer(
-        session.tenant, caller.person, session.role == "admin", "runs" in scopes, "agents" in scopes, issuer
+        session.tenant, caller.person, session.role == "admin", has_tasks, "agents" in scopes, issuer
     )
 
 

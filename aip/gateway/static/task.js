@@ -4,6 +4,7 @@ import {download, get, save} from './api.js'
 import {isBatch, votersOf} from './items.js'
 import {mayRecode, mayRetry, retrying} from './retry.js'
 import {address, clock, command, duration, icon, number, person, size, text} from './parts.js'
+import {withoutShell} from './staff.js'
 import {taskTranscripts} from './transcript.js'
 
 export const LINES = 200 // The number of log lines that are fetched and shown.
@@ -47,7 +48,7 @@ function error({message, hint, details}, source) {
   return html`<section class="error"><b>${text(message)}</b>
     <span class="file">${source ? `${text(source.file)}:${source.line}` : text(details?.location)}</span>
     ${source ? html`<pre tabindex="0" aria-label="Source">${lines.map(shown)}</pre>` : nothing}
-    ${hint ? html`<p>${text(hint)}</p>` : nothing}</section>`
+    ${hint ? html`<p>${text(withoutShell(hint))}</p>` : nothing}</section>`
 }
 
 const decision = ({decision, by, note}) =>

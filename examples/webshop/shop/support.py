@@ -6,12 +6,18 @@ from fastapi import APIRouter, Depends, HTTPException, responses
 
 import aip
 
+from .database import order_facts
 from .login import SignedIn, Staff, check_metrics_token, current_user_id, full_names
 from .settings import ROOT, settings
 
 platform = aip.connect(lazy=True)
 routes = aip.routes(
-    app="shop", user=current_user_id, agents=["webshop.support"], console=True, names=full_names
+    app="shop",
+    user=current_user_id,
+    agents=["webshop.support"],
+    console=True,
+    names=full_names,
+    facts=order_facts,
 )
 router = APIRouter()
 
@@ -25,7 +31,13 @@ async def lifespan(app):
 
 @router.post("/console-link")
 def console_link(staff: Staff) -> str:
-    return platform.console_link(staff.id, app="shop", role="operator", reads_conversations=True)
+    return platform.console_link(staff.id, app="shop", role="approver", reads_conversations=True)
+
+
+@router.post("/logout")
+def end_console_session(user: SignedIn) -> None:
+    if user.is_staff:
+        platform.console_sign_out(user.id, app="shop")
 
 
 @router.get("/metrics", dependencies=[Depends(check_metrics_token)])
