@@ -87,8 +87,12 @@ class ControlClient(Client):
     async def visit(self, request: SyncRequest, /) -> SyncResponse: ...
 
     @idempotent
-    async def code(self, digest: str) -> bytes:
-        """Return a code bundle as a tar file. Raises `NotFound`."""
+    async def code(self, digest: str) -> tuple[bytes, dict[str, str]]:
+        """Return a code bundle as a tar file without its large files, and their hashes by name. Raises `NotFound`."""
+
+    @idempotent
+    async def code_part(self, digest: str, name: str, start: int) -> bytes:
+        """Return a part of a bundle's large file, or nothing after its end. Raises `NotFound`."""
 
     @idempotent
     async def documents(self, digest: str) -> dict[str, bytes]:

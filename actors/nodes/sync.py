@@ -5,7 +5,7 @@
     direction              data       content
     sent to each node      policies   their versions, bundles and trusted keys, all resent whenever one file changes
                            spawns     which agent spawned which; a kill order covers spawned agents too (semantics K6)
-                           code       a pool's code bundle, when the pool's first cell starts on that node
+                           code       a pool's code bundle, when the pool's first cell starts on that node; a large file only once
     sent to control node   spawns     which agents the node's own agents have spawned
                            logs       what the node's agents log for their runs
                            policies   the version that all the node's processes have loaded
@@ -43,6 +43,7 @@ from aip.base.system.listing import files_in
 from aip.base.system.ownership import owned
 from aip.base.system.private_file import write_private
 from aip.compute.bundle import make_readable
+from aip.compute.large_files import hash_of, large_in, linked, remember
 from aip.compute.working_copy import documents_of
 from aip.errors import AIPError, NotFound, UsageError
 from aip.governance.policy import followers, rollout
@@ -61,6 +62,7 @@ from ..ipc.request import handles
 
 PIECE_BYTES_MAX = 2**20  # The maximum number of bytes sent per file in one exchange.
 PIECES_MAX = 64
+CODE_PART_BYTES = 8 * 2**20  # A large file is fetched in parts of this size.
 TRUST = "trust/"
 # A node that has not synchronised for this long loses its policy follower. It has left, or is disconnected.
 NODE_SILENT_S = 10.0
@@ -92,8 +94,12 @@ class NodeSyncServer:
         follower.close()
 
     @handles(ControlClient.code)
-    async def _code(self, digest: str) -> bytes:
+    async def _code(self, digest: str) -> tuple[bytes, dict[str, str]]:
         return await asyncio.to_thread(self.code, digest)
+
+    @handles(ControlClient.code_part)
+    async def _code_part(self, digest: str, name: str, start: int) -> bytes:
+        return await asyncio.to_thread(self.code_part, digest, name, start)
 
     @handles(ControlClient.documents)
     async def _documents(self, digest: str) -> dict[str, bytes]:
@@ -117,11 +123,21 @@ class NodeSyncServer:
             raise NotFound(f"there is no code {digest[:80]!r} on the control node")
         return place
 
-    def code(self, digest: str) -> bytes:
+    def code(self, digest: str) -> tuple[bytes, dict[str, str]]:
         place, packed = self._bundle(digest), io.BytesIO()
+        large = {str(file.relative_to(place)): hash_of(file) for file in large_in(place)}
         with tarfile.open(fileobj=packed, mode="w") as archive:
-            archive.add(place, arcname=".")
-        return packed.getvalue()
+            archive.add(
+                place, ".", filter=lambda file: None if file.name.removeprefix("./") in large else file
+            )
+        return packed.getvalue(), large
+
+    def code_part(self, digest: str, name: str, start: int) -> bytes:
+        place = self._bundle(digest).resolve()
+        if not ((file := (place / name).resolve()).is_relative_to(place) and file.is_file()):
+            raise NotFound(f"the code {digest[:80]!r} has no file {name[:200]!r}")
+        with file.open("rb") as opened:
+            return os.pread(opened.fileno(), CODE_PART_BYTES, start)
 
     def _new_spawns(self, node: str, known: Mapping[str, int]) -> Iterable[Piece]:
         """Yield the new lines of the files that record which agent spawned which, for sending to `node`.
@@ -351,7 +367,24 @@ class NodeSyncClient:
         return str(place)
 
     async def _fetch(self, digest: str, place: Path) -> None:
-        await asyncio.to_thread(_unpack, await self._control.code.once(digest), place)
+        packed, large = await self._control.code.once(digest)
+        place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        fresh = Path(tempfile.mkdtemp(prefix=".new-", dir=place.parent))
+        try:
+            await asyncio.to_thread(_unpack, packed, fresh)
+            for name, hash in large.items():
+                if not await asyncio.to_thread(linked, place.parent, hash, fresh / name):
+                    await self._fetch_large(digest, name, fresh / name)
+                    remember(place.parent, hash, fresh / name)
+            await asyncio.to_thread(make_readable, fresh)
+            os.replace(fresh, place)
+        finally:
+            shutil.rmtree(fresh, ignore_errors=True)
+
+    async def _fetch_large(self, digest: str, name: str, target: Path) -> None:
+        with await asyncio.to_thread(target.open, "xb") as file:
+            while part := await self._control.code_part(digest, name, file.tell()):
+                await asyncio.to_thread(file.write, part)
 
 
 class _SentSizes:
@@ -384,13 +417,6 @@ class _SentSizes:
         write_private(self._path, msgspec.json.encode(self._sizes), replace=True, sync=False)
 
 
-def _unpack(packed: bytes, place: Path) -> None:
-    place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    fresh = Path(tempfile.mkdtemp(prefix=".new-", dir=place.parent))
-    try:
-        with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-            archive.extractall(fresh, filter="data")
-        make_readable(fresh)
-        os.replace(fresh, place)
-    finally:
-        shutil.rmtree(fresh, ignore_errors=True)
+def _unpack(packed: bytes, folder: Path) -> None:
+    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+        archive.extractall(folder, filter="data")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from aip.base.system.private_file import sync_folder
 from aip.compute.environment import remove_values
+from aip.compute.large_files import remove_unused
 from aip.documents.encrypted import SUFFIX, file_of
 from aip.storage.at_rest import held
 from aip.storage.settings import Home
@@ -60,3 +61,4 @@ def delete_code(home: Home, files: Iterable[Path], before_s: float) -> None:
             file_of(path).unlink(missing_ok=True)
             remove_values(home, path.name)
         shutil.rmtree(aside)
+    remove_unused(home.code)

@@ -26,6 +26,7 @@ import msgspec
 from aip.base.ids import base_type, is_standing, is_well_known, pool_of, project_of, type_of
 from aip.base.system.listing import files_in, run_ids
 from aip.compute.imported_code import HeldCode
+from aip.compute.large_files import freed_bytes
 from aip.governance.kill.fence import Lineage
 from aip.storage import stores
 from aip.storage.settings import Home
@@ -35,7 +36,7 @@ from ..records.declarations import Kind
 from ..records.in_use import InUse
 from ..records.old_code import delete_code, is_older, old_files
 from ..records.pool import PoolSpec, run_of
-from .catalog import CatalogKeeper, bundles_of, code_of_run, size_of
+from .catalog import CatalogKeeper, bundles_of, code_of_run
 from .removal import Root
 
 TEMPLATES = stores.SCHEDULES, stores.PUBLISHED  # These stores contain run specifications too.
@@ -118,7 +119,7 @@ class CodeRemover:
                 bundles = sorted(
                     path.name for path in files if path.is_dir() and not path.name.startswith(".")
                 )
-                size_bytes = await asyncio.to_thread(lambda: sum(map(size_of, files)))
+                size_bytes = await asyncio.to_thread(freed_bytes, files)
                 code = UnusedCode(tuple(sorted(types)), tuple(emptied), tuple(bundles), size_bytes)
                 if going is None and code != UnusedCode():
                     await self._undeclare(code, by)

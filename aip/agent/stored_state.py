@@ -111,11 +111,16 @@ def _class_finder(state_class: type) -> typed_values.FindClass:
     """Return a function that finds a stored class, also if the `State` now declares it in another module."""
     declared = functools.cache(lambda: declared_classes(state_class))
 
+    recorded = typed_values.RECORDED_MODULES.get
+
     @functools.cache
     def find(name: str) -> type:
         module, _, path = name.partition(":")
         named = [kind for kind in declared() if kind.__qualname__ == path]
-        if len(exact := [kind for kind in named if kind.__module__ == module]) == 1:
+        if (
+            len(exact := [kind for kind in named if recorded(kind.__module__, kind.__module__) == module])
+            == 1
+        ):
             return exact[0]
         try:
             return typed_values.class_named(name)

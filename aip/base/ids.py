@@ -56,6 +56,7 @@ ANY = "any"  # The key in `type/any`: the address that callers use if any agent 
 ANY_RUN = "r-" + "0" * 18  # Stands for the id of a run where only its length matters.
 LAST = "last"  # Selects the newest run on the command line.
 OWN_CODE = "aip."  # The prefix of built-in classes in the `use:` of a plan's agents.
+NOTEBOOK = "__notebook__"  # The module that has a notebook's classes (`aip/compute/notebook.py`).
 WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Built-in agents with well-known addresses: type -> class.
 # The agent settings `knowledge` and `skills` each name a folder (`aip/agent/folders.py`). This maps each setting to the
 # built-in agent class that gives access to such a folder. Agents of these classes run in the same process as the built-in

@@ -219,6 +219,7 @@ class AsyncPlatform(Operations, Awaiting):
     watch = _iterated(PlatformAPI.watch)
     answers = _awaited(PlatformAPI.answers)
     submit = _awaited(PlatformAPI.submit)
+    deploy = _awaited(Platform.deploy)
     rehearse = _awaited(PlatformAPI.rehearse)
     announce = _awaited(PlatformAPI.announce)
     send_all = _awaited(PlatformAPI.send_all)

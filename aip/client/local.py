@@ -27,7 +27,7 @@ from aip.actors.ipc.request import TIMEOUT_S
 from aip.actors.records.platform import PlatformRecord, check_client_version
 from aip.actors.records.running import find
 
-from ..base.ids import escaped, stored_key
+from ..base.ids import escaped
 from ..base.system.database_health import problem_of, refuse_if_stalled
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from ..runtime.failure_selection import Selection
@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from aip.actors.launch.ray_head import LaunchOptions
     from aip.actors.records.run_spec import RunSpec
 
+    from ..agent import Agent
     from ..governance.kill.reset import SignedReset
     from ..governance.projects import ProjectStore
     from ..orchestration.plan import Isolation
@@ -443,16 +444,11 @@ class Platform(LocalConnection, PlatformAPI):
 
     # Runs -----------------------------------------------------------------------------------------------------------
 
-    def _spec_of(self, plan_path: Path, inputs: Json | None, by: str = "", **more: Any) -> RunSpec:
-        from aip.actors.launch.forked_inspection import forked_inspections
-
-        from .deployment.build import prepare, read_plan
+    def _spec_of(self, plan: Path | Json, inputs: Json | None, by: str = "", **more: Any) -> RunSpec:
+        from .deployment.plan_source import spec_of
         from .http_values import carried
 
-        source, folder = read_plan(plan_path), plan_path.resolve().parent
-        more |= {"by": by or whoami(), "density": self.record.in_force.density}
-        with forked_inspections(self.record.temp_dir):
-            return prepare(self.home, source, str(plan_path), folder, carried(inputs), **more)
+        return spec_of(self, plan, carried(inputs), by, **more)
 
     def _rehearse(self, plan_path: Path, inputs: Json | None, options: Json) -> str:
         from .deployment.rehearsal import rehearsal_of
@@ -462,7 +458,7 @@ class Platform(LocalConnection, PlatformAPI):
 
     def _submit(
         self,
-        plan_path: Path,
+        plan_path: Path | Mapping[str, Any],
         inputs: Json,
         key: str,
         by: str,
@@ -477,7 +473,8 @@ class Platform(LocalConnection, PlatformAPI):
         from .deployment.idempotency import first_run
         from .deployment.unreplicated_data import data_warnings
 
-        spec = for_named_person(self._spec_of(plan_path, inputs, by, idempotency_key=key, rank_by=rank_by))
+        options = {"idempotency_key": key, "rank_by": rank_by, "is_update": update}
+        spec = for_named_person(self._spec_of(plan_path, inputs, by, **options))
         warn(*data_warnings(self.home, spec))
         with removed_if_refused(self.home, spec.bundle):
             if update:
@@ -780,22 +777,26 @@ class Platform(LocalConnection, PlatformAPI):
 
     # Deployment -----------------------------------------------------------------------------------------------------
 
-    def deploy(self, folder: Path | str, target: str, isolation: Isolation | str | None = None) -> str:
+    def deploy(
+        self,
+        folder: Path | str | type[Agent],
+        target: str | type[Agent] = "",
+        isolation: Isolation | str | None = None,
+        *,
+        force: bool = False,
+    ) -> str:
         """Deploy an agent class outside of any plan, and return the address of one instance.
 
         Args:
-            folder: The folder with the class's code, which is shipped as it is now.
-            target: `module:Class` in that folder, or `module:Class/key`. The key in the returned address defaults to `any`.
+            folder: The folder with the class's code, which is shipped as it is now. Or the class itself, also one of a notebook.
+                The agents of that class's earlier deployments then move to it, as with `upgrade`.
+            target: `module:Class` in that folder, or `module:Class/key`; after a class, only the key. It defaults to `any`.
             isolation: Where the instances run, like `isolation` in a plan. By default they share a cell with other agents.
+            force: Move the agents to a class although their stored work, states or keys do not fit it.
         """
-        from ..orchestration.plan import Isolation
-        from .deployment.build import single
+        from .deployment.single_class import deploy
 
-        entry, _, key = target.partition("/")
-        spec, manifests = single(self.home, Path(folder), entry, isolation or Isolation.CELL)
-        kind = next(iter(spec.types))
-        self.get(self.orchestrator.declare_pool(spec, manifests))
-        return f"{kind}/{stored_key(kind, key or 'any')}"
+        return deploy(self, folder, target, isolation, force=force)
 
     def upgrade(
         self,

@@ -340,6 +340,7 @@ class RemotePlatform(PlatformAPI):
         return [next(sent) if isinstance(item, bytes) else item for item in encoded]
 
     console_link = _only_local("a link to an application's console")
+    deploy = _only_local("deploy")
     upgrade = trial = _only_local("an upgrade")
     ask = _only_local("a request to a process")
     metrics = prometheus_text = _only_local("metrics")
@@ -351,7 +352,7 @@ class RemotePlatform(PlatformAPI):
 
     def _submit(
         self,
-        plan_path: Path,
+        plan_path: Path | Mapping[str, Any],
         inputs: Json,
         key: str,
         by: str,
@@ -421,10 +422,16 @@ class RemotePlatform(PlatformAPI):
         return self._request("POST", "/kill/reset/submit", content=signed.encode())
 
 
-def _with_folder(plan_path: Path, inputs: Json | None) -> Json:
-    warn_of_upload(read_plan(plan_path), plan_path)
+def _with_folder(plan: Path | Mapping[str, Any], inputs: Json | None) -> Json:
+    if isinstance(plan, Path):
+        source, plan_path = read_plan(plan), plan
+    else:
+        from .deployment.plan_source import for_upload
+
+        source, plan_path = for_upload(plan)
+    warn_of_upload(source, plan_path)
     return {
-        "plan": read_plan(plan_path).decode(errors="replace"),
+        "plan": source.decode(errors="replace"),
         "file": plan_path.name,
         "inputs": inputs,
         "bundle": b64encode(packed(plan_path.resolve().parent)).decode(),

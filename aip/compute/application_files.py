@@ -17,10 +17,9 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
@@ -31,15 +30,19 @@ from ..storage.settings import DEFAULT_LIMITS
 from .bundle import (
     FILES_MAX,
     IGNORE_FILE,
+    NOTEBOOK_FILE,
+    copies_of,
     digest_of,
     files_below,
     files_of,
     make_readable,
     origin_of,
     store_files,
+    with_notebook,
     without_secrets,
 )
 from .ignore import IgnoreFile
+from .large_files import LARGE_BYTES, LARGE_FILES_BYTES_MAX, copy_into
 
 PARTIAL_FILE = ".aip-partial"  # This file in a partial bundle holds its `Selection`.
 # This matches `import a.b, c` and `from .a import (b, c)`. Parsing each module would take seconds in a large application.
@@ -57,11 +60,18 @@ class Selection(NamedTuple):
     named: list[str]  # The files and folders that are always copied.
     documents: list[str]  # The `knowledge` and `skills` folders, which are read in place if they do not fit.
 
-    def files(self, *, with_documents: bool = True) -> list[Path]:
-        """Return the sorted relative paths. Raises `UsageError` if they exceed the limits of a bundle."""
+    def files(self, *, with_documents: bool = True, sent_to: str = "") -> list[Path]:
+        """Return the sorted relative paths. Raises `UsageError` if they exceed the limits of a bundle.
+
+        With `sent_to` (`bundle.copies_of`), large files count towards the limit of the code.
+        """
         tree = _Tree(Path(self.folder))
         files = {*tree.python_files(self.roots, self.modules)}
         files.update(file for name in self.named for file in tree.below(name))
+        sizes = {file: os.path.getsize(Path(self.folder, file)) for file in files if file.suffix != ".py"}
+        large = {file for file, size in sizes.items() if size >= LARGE_BYTES and not sent_to}
+        if tree.fit(files) or sum(map(sizes.__getitem__, large)) > LARGE_FILES_BYTES_MAX:
+            large.clear()
         # A folder of documents is read from the bundle if that has any of its files, so such a folder must be copied whole.
         entered = {parent for file in files for parent in file.parents}
         files.update(
@@ -70,26 +80,34 @@ class Selection(NamedTuple):
             if Path(os.path.normpath(name)) in entered
             for file in tree.below(name)
         )
-        if not tree.fit(files):
+        if not tree.fit(files := files - large):
             raise UsageError(
-                f"the code in {self.folder} has more than {FILES_MAX:,} files or {DEFAULT_LIMITS.bundle_bytes_max >> 20} MiB",
-                hint=f"list the packages that agents do not need in {IGNORE_FILE}",
+                f"the code in {self.folder} has more than {FILES_MAX:,} files or {DEFAULT_LIMITS.bundle_bytes_max >> 20} MiB"
+                + (
+                    f", and is sent whole to {sent_to}"
+                    if sent_to
+                    else f", or large files of more than {LARGE_FILES_BYTES_MAX >> 30} GiB"
+                ),
+                hint=f"list the packages and files that agents do not need in {IGNORE_FILE}",
             )
         for name in self.documents if with_documents else ():
             with suppress(OSError):
                 files = more if tree.fit(more := files | {*tree.below(name)}) else files
-        return sorted(files)
+        return sorted(files | large)
 
-    def digest(self) -> str:
-        return digest_of(Path(self.folder), self.files())
+    def digest(self, notebook: bytes = b"") -> str:
+        return digest_of(Path(self.folder), *with_notebook(self.files(), notebook))
 
-    def store(self, store: Path) -> tuple[str, Path]:
-        """Store the files as a partial bundle, and return its digest and path."""
+    def store(self, store: Path, notebook: bytes = b"") -> tuple[str, Path]:
+        """Store the files as a partial bundle, with the module `notebook` if there is one, and return its digest and path."""
+        files = partial(self.files, sent_to=copies_of(store))
         try:
-            digest, bundle = store_files(Path(self.folder), self.files(), store)
+            digest, bundle = store_files(Path(self.folder), files(), store, notebook=notebook)
         except OSError, UsageError:
             # A document may be unreadable, or be being written just now.
-            digest, bundle = store_files(Path(self.folder), self.files(with_documents=False), store)
+            digest, bundle = store_files(
+                Path(self.folder), files(with_documents=False), store, notebook=notebook
+            )
         if selection_of(bundle) is None:
             self.mark(bundle)
         return digest, bundle
@@ -114,7 +132,8 @@ def is_current(bundle: Path, folder: Path) -> bool:
     """Return whether a partial bundle is the code that `folder` has now."""
     with suppress(OSError, UsageError):
         if selection := selection_of(bundle):
-            return selection._replace(folder=str(folder)).digest() == bundle.name
+            notebook = (bundle / NOTEBOOK_FILE).read_bytes() if (bundle / NOTEBOOK_FILE).exists() else b""
+            return selection._replace(folder=str(folder)).digest(notebook) == bundle.name
     return False
 
 
@@ -127,16 +146,23 @@ def is_left_out(bundle: Path, name: Path) -> bool:
 def complete(bundle: Path, folder: Path, secret: Collection[Path] = ()) -> None:
     """Add to a partial bundle the other files that `aip submit` would copy from `folder`, except for those in `secret`.
 
-    Raises `UsageError` if the files are too large, or `OSError`.
+    A notebook's bundle gets none, as on Ray. Raises `UsageError` if the files are too large, or `OSError`.
     """
     from .knowledge import seal_documents
 
-    if (origin := origin_of(bundle)) is None or selection_of(bundle) is None:
+    if (
+        (origin := origin_of(bundle)) is None
+        or selection_of(bundle) is None
+        or origin.has_copy(NOTEBOOK_FILE)
+    ):
         return
-    files = [file for file in files_of(folder) if not origin.has_copy(file) and file not in secret]
+    files = [
+        file
+        for file in files_of(folder, sent_to=copies_of(bundle.parent))
+        if not origin.has_copy(file) and file not in secret
+    ]
     for file in without_secrets(folder, files):
-        (bundle / file).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(folder / file, bundle / file)
+        copy_into(bundle.parent, folder / file, bundle / file)
     make_readable(bundle)
     seal_documents(bundle)
 

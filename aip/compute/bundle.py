@@ -3,10 +3,14 @@
 `pack(folder)` copies a bundle into `code/DIGEST/`, from which cells import it. An edit after `aip submit` therefore changes no
 running agent, and edited code gets a new digest, a new pool and new processes.
 
-A bundle contains every file under the folder except hidden files, caches, virtual environments, links, and files that an
+A bundle contains every file under the folder except hidden files, caches, virtual environments, and files that an
 `.aipignore` names. Its digest covers paths and contents in sorted order, so it does not depend on the folder's location. On the
 platform's own machine, a `knowledge` folder that does not fit into the bundle is left out and read in place. An
 application that embeds the platform stores only its code (`application_files.py`).
+
+Large files are stored once for all bundles (`large_files.py`), and have a limit of their own on the platform's machine. A
+symbolic link to a file counts as that file. A link that leaves the folder is refused if the code goes to a sandbox or a gateway,
+since the folder may be a stranger's. Other links are left out with a warning.
 
 Bundles are not encrypted, and are sent to other nodes and gateways. A bundle therefore omits AIP's own secrets, even if they
 lie beside the plan. These secrets are data directories, nodes' key shares and replicas, and people's signing keys and recovery
@@ -37,11 +41,13 @@ from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, NamedTuple
 
+from ..base.ids import NOTEBOOK
 from ..base.system.private_file import forwarding_root, write_private
 from ..base.system.sized_cache import SizedCache
 from ..errors import AIPError, InvalidPayload, Undelivered, UsageError
 from ..storage.crypto.key_pair import PRIVATE_HEAD
 from ..storage.settings import DEFAULT_LIMITS, Home, Limits
+from .large_files import LARGE_BYTES, LARGE_FILES_BYTES_MAX, copy_into, hash_of, remove_unused
 
 if TYPE_CHECKING:
     from .ignore import IgnoreFile
@@ -50,6 +56,7 @@ IGNORE_FILE = ".aipignore"
 # This file in a stored bundle names the project folder that was copied (`Origin`). The file's modification time starts at 0. It
 # is set once a run or a second submission uses the bundle.
 ORIGIN_FILE = ".aip-origin"
+NOTEBOOK_FILE = f"{NOTEBOOK}.py"
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
 _BUILT = ("build", "dist")  # Build output, which is bundled only inside `knowledge` and `skills` folders.
 FILES_MAX = 20_000
@@ -89,7 +96,9 @@ _withheld: SizedCache[str, frozenset[Path]] = SizedCache(SEARCHED_BYTES_MAX)
 class _BundleFiles(NamedTuple):
     files: list[Path]
     in_place: list[Path]  # The `knowledge` folders that do not fit into the bundle.
-    passed: list[Path]  # The paths left out of the bundle: symbolic links, and folders named in `SKIPPED`.
+    passed: list[
+        Path
+    ]  # The paths left out of the bundle: some symbolic links, and folders named in `SKIPPED`.
 
 
 class Origin(NamedTuple):
@@ -156,15 +165,20 @@ def temporary_copy(folder: Path) -> Iterator[Path]:
         yield copy
 
 
-def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS, ignore_file: str = IGNORE_FILE) -> list[Path]:
+def files_of(
+    folder: Path, limits: Limits = DEFAULT_LIMITS, ignore_file: str = IGNORE_FILE, *, sent_to: str = ""
+) -> list[Path]:
     """Return the sorted relative paths of a bundle's files. Raises `UsageError` if the bundle is too large."""
-    return _choose(folder, limits, ignore_file, is_whole=False).files
+    return _choose(folder, limits, ignore_file, is_whole=False, sent_to=sent_to).files
 
 
-def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -> _BundleFiles:
+def _choose(
+    folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool, sent_to: str = ""
+) -> _BundleFiles:
     """Select a bundle's files.
 
     A `knowledge` folder that is too large is left out, to be read from the project folder. With `is_whole`, it is an error.
+    `sent_to` names a place that gets each bundle whole. Large files then count towards the limit of the code.
     """
     root, home = folder.resolve(), Home.find().root.resolve()
     passed: list[tuple[Path, IgnoreFile | None]] = []
@@ -176,7 +190,11 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
     def fits(sizes: Mapping[Path, int]) -> bool:
         return len(sizes) <= FILES_MAX and sum(sizes.values()) <= limits.bundle_bytes_max
 
-    sizes, in_place = sized(root), []
+    sizes, in_place, large = sized(root), [], dict[Path, int]()
+    links = _links_to_files(root, [*sizes], [path for path, _ in passed], home)
+    sizes |= {link: (root / link).stat().st_size for link in links}
+    if is_whole:
+        refuse_outer_links(root, links)
     if not fits(sizes) and len(sizes) <= LOOKED_AT_MAX:
         from .knowledge import SETTING, served_folders
 
@@ -185,6 +203,9 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
             served: [file for file in sizes if file.parts[: len(served.parts)] == served.parts]
             for served in sorted(folders)
         }
+        if not sent_to:
+            others = sizes.keys() - {file for files in within.values() for file in files}
+            large = {file: sizes.pop(file) for file in others if sizes[file] >= LARGE_BYTES}
         for served in sorted(within, key=lambda name: -sum(map(sizes.__getitem__, within[name]))):
             if not fits(sizes) and any(map(sizes.__contains__, within[served])):
                 in_place.append(served)
@@ -213,18 +234,76 @@ def _choose(folder: Path, limits: Limits, ignore_file: str, *, is_whole: bool) -
             hint=f"put the plan and its agents into a folder of their own, or list the rest in {IGNORE_FILE}",
         )
     if not fits(sizes):
-        size, largest = max((size, path) for path, size in sizes.items())
-        raise UsageError(
-            f"the code beside the plan takes {sum(sizes.values()) >> 20} MiB, the limit is {limits.bundle_bytes_max >> 20} MiB",
-            hint=f"the largest file is {largest} ({size >> 20} MiB); list it in {IGNORE_FILE}, "
-            "or keep data outside and pass its path as an input",
+        what = (
+            f"the code beside the plan, which is sent whole to {sent_to},"
+            if sent_to
+            else "the code beside the plan"
         )
-    return _BundleFiles(sorted(sizes), in_place, [path.relative_to(root) for path, _ in passed])
+        raise _too_large(what, sizes, limits.bundle_bytes_max, "bundle_bytes_max")
+    if sum(large.values()) > LARGE_FILES_BYTES_MAX:
+        raise _too_large(
+            "the sum of the large files beside the plan",
+            large,
+            LARGE_FILES_BYTES_MAX,
+            "LARGE_FILES_BYTES_MAX",
+        )
+    left_out = [name for path, _ in passed if (name := path.relative_to(root)) not in links]
+    return _BundleFiles(sorted(sizes | large), in_place, left_out)
+
+
+def _too_large(what: str, sizes: Mapping[Path, int], bytes_max: int, limit: str) -> UsageError:
+    size, largest = max((size, path) for path, size in sizes.items())
+    return UsageError(
+        f"{what} takes {sum(sizes.values()) >> 20} MiB, the limit is {bytes_max >> 20} MiB ({limit})",
+        hint=f"the largest file is {largest} ({size >> 20} MiB); list it in {IGNORE_FILE}, "
+        "or keep data outside and pass its path as an input",
+    )
+
+
+def _links_to_files(root: Path, files: list[Path], passed: list[Path], home: Path) -> list[Path]:
+    """Return the skipped links that count as files: those to a file that is no secret, outside of the folders of documents."""
+    from .private_keys import is_env_file
+
+    def is_taken(link: Path) -> bool:
+        if not (link.is_symlink() and os.path.isfile(link) and os.access(link, os.R_OK)):
+            return False
+        file = link.resolve()
+        is_of_aip = not all(_is_entered(up, home) for up in file.parents if not root.is_relative_to(up))
+        return not (is_of_aip or is_env_file(file) or _is_signing_key(file) or _is_recovery_share(file))
+
+    links = [path.relative_to(root) for path in passed if is_taken(path)]
+    if all(len(link.parts) == 1 for link in links):
+        return links
+    from .knowledge import served_folders
+
+    served = served_folders(root, [*files, *links])
+    return [link for link in links if served.isdisjoint(link.parents)]
+
+
+def refuse_outer_links(folder: Path, files: list[Path]) -> None:
+    """Raise `UsageError` if one of the files of a folder's bundle is a link to a file elsewhere."""
+    root = folder.resolve()
+    links = (file for file in files if (root / file).is_symlink())
+    if outer := [link for link in links if not (root / link).resolve().is_relative_to(root)]:
+        raise UsageError(
+            f"links that leave the plan's folder are not sent to a sandbox or to another machine: {some_names(outer)}",
+            hint=f"put each file there itself, as with `cp --remove-destination`, or list the link in {IGNORE_FILE}",
+        )
+
+
+def _warn_of_links(root: Path, left_out: list[Path]) -> None:
+    if links := [path for path in left_out if (root / path).is_symlink()]:
+        warn_once(
+            f"warning: these symbolic links are not copied with the code of {str(root)!r}: {some_names(links)}\n"
+            "  they lead to a folder, to a secret or nowhere, or lie among documents; "
+            f"put there what agents need, or list them in {IGNORE_FILE}"
+        )
 
 
 def files_to_copy(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
     """Return the files to send elsewhere as a bundle. Warns about withheld files, git-ignored files and skipped documents."""
-    files, _, passed = _choose(folder, limits, IGNORE_FILE, is_whole=True)
+    files, _, passed = _choose(folder, limits, IGNORE_FILE, is_whole=True, sent_to="another machine")
+    _warn_of_links(folder.resolve(), passed)
     if nested := [path for path in passed if len(path.parts) > 1]:
         from .knowledge import served_folders
 
@@ -335,7 +414,7 @@ def _is_entered(folder: Path, home: Path) -> bool:
     return not (is_marked or is_of_home or _REPLICA.fullmatch(folder.name) or folder.is_symlink())
 
 
-def _is_signing_key(entry: os.DirEntry[str]) -> bool:
+def _is_signing_key(entry: os.DirEntry[str] | Path) -> bool:
     if entry.stat().st_size > _KEY_BYTES_MAX:
         return False
     with open(entry, "rb") as file:
@@ -357,10 +436,11 @@ def digest_of(folder: Path, files: list[Path], apart: Mapping[str, bytes] | None
     digest = hashlib.sha256()
     for path in files:
         name = path.as_posix().encode()
-        data = apart[path.as_posix()] if apart and path.as_posix() in apart else (folder / path).read_bytes()
-        digest.update(
-            len(name).to_bytes(4, "big") + name + len(data).to_bytes(8, "big") + hashlib.sha256(data).digest()
-        )
+        if apart and (data := apart.get(path.as_posix())) is not None:
+            size, hash = len(data), hashlib.sha256(data).hexdigest()
+        else:
+            size, hash = (folder / path).stat().st_size, hash_of(folder / path)
+        digest.update(len(name).to_bytes(4, "big") + name + size.to_bytes(8, "big") + bytes.fromhex(hash))
     return digest.hexdigest()
 
 
@@ -378,9 +458,14 @@ def pack(
     """
     root = folder.resolve()
     # For an upload, apply no ignore patterns: its sender has already chosen the files, and the patterns are untrusted.
-    files, in_place, _ = _choose(
-        root, limits, "" if is_upload else IGNORE_FILE, is_whole=is_whole or is_upload
+    files, in_place, passed = _choose(
+        root,
+        limits,
+        "" if is_upload else IGNORE_FILE,
+        is_whole=is_whole or is_upload,
+        sent_to=copies_of(store),
     )
+    _warn_of_links(root, passed)
     if in_place:
         warn_once(
             f"warning: knowledge that is too large to be copied with the code is read in place: {some_names(in_place)}\n"
@@ -392,11 +477,26 @@ def pack(
     return digest, place
 
 
-def store_files(root: Path, files: list[Path], store: Path, *, is_upload: bool = False) -> tuple[str, Path]:
+def copies_of(store: Path) -> str:
+    """Name the place that keeps a whole copy of each bundle in `store`, or return "" if there is none."""
+    home = Home(store.parent)
+    return "the database" if home.has_database else "the replicas" if home.is_replicated else ""
+
+
+def with_notebook(files: list[Path], notebook: bytes) -> tuple[list[Path], dict[str, bytes]]:
+    """Add the module with a notebook's classes to `files`, if there is one. Also return its content by name."""
+    return (sorted({*files, Path(NOTEBOOK_FILE)}), {NOTEBOOK_FILE: notebook}) if notebook else (files, {})
+
+
+def store_files(
+    root: Path, files: list[Path], store: Path, *, is_upload: bool = False, notebook: bytes = b""
+) -> tuple[str, Path]:
     """Store these files of the folder `root` as a bundle in `store`, and return the bundle's digest and path."""
+    every, made = with_notebook(files, notebook)
     # Always hash the contents, because sizes and times do not reveal every edit.
-    digest = digest_of(root, files)
-    every, files = files, without_secrets(root, files, digest)
+    digest = digest_of(root, every, made)
+    copied = without_secrets(root, files, digest)
+    secret, (files, _) = {*files} - {*copied}, with_notebook(copied, notebook)
     place, origin = store / digest, "" if is_upload else str(root)
     if renewed(place):
         _write_origin(place, origin, files)
@@ -404,12 +504,13 @@ def store_files(root: Path, files: list[Path], store: Path, *, is_upload: bool =
         store.mkdir(mode=0o700, parents=True, exist_ok=True)
         fresh = Path(tempfile.mkdtemp(prefix=".new-", dir=store))
         try:
-            documents = _documents_apart(root, files, place)
-            for path in files:
+            documents = _documents_apart(root, copied, place)
+            for path in copied:
                 if path.as_posix() not in documents:
-                    (fresh / path).parent.mkdir(parents=True, exist_ok=True)
-                    shutil.copyfile(root / path, fresh / path)
-            withheld = {path.as_posix(): (root / path).read_bytes() for path in {*every} - {*files}}
+                    copy_into(store, root / path, fresh / path)
+            for name, data in made.items():
+                (fresh / name).write_bytes(data)
+            withheld = {path.as_posix(): (root / path).read_bytes() for path in secret}
             if digest_of(fresh, every, documents | withheld) != digest:
                 raise UsageError(f"{root} changed while its files were being copied", hint="submit again")
             if documents:
@@ -427,6 +528,7 @@ def store_files(root: Path, files: list[Path], store: Path, *, is_upload: bool =
                     raise
         finally:
             shutil.rmtree(fresh, ignore_errors=True)
+            remove_unused(store)
     return digest, place
 
 
@@ -504,6 +606,7 @@ def removed_if_refused(home: Home, digest: str) -> Iterator[None]:
                 for path in home.code.glob(f"{digest}.*"):
                     path.unlink()
         shutil.rmtree(aside, ignore_errors=True)
+        remove_unused(home.code)
         raise
 
 

@@ -27,7 +27,9 @@ from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from ..runtime.agent_error import COPY_HINT
+from ..storage.at_rest import held
 from .bundle import origin_of
+from .large_files import large_in, unshare
 
 WARNED_MAX = 100  # A process warns about at most this many files, once each.
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -71,6 +73,11 @@ class CopyGuard:
 
     def install(self) -> None:
         """Guard this process for the rest of its life."""
+        if self._scratch_files and self._origin is not None:
+            with held(Path(self._copy)):  # Other releases share a large file, and must not see these writes.
+                for file in large_in(Path(self._copy)):
+                    if not self._guarded_name(str(file)):
+                        unshare(file)
 
         def audited(event: str, arguments: tuple[Any, ...]) -> None:
             if event in _CHANGED and (event != "open" or arguments[2] & _WRITES):

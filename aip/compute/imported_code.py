@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..agent import Agent, agent_of, manifest
 from ..base.system.private_file import write_private
@@ -17,6 +17,9 @@ from ..errors import PlanInvalid
 from ..migrations.class_paths import current
 from ..runtime.turns.frameworks import watch_imports
 from ..storage.settings import Home
+
+if TYPE_CHECKING:
+    from .notebook import Notebook
 
 HELD_CODE_FILE = "embedded-code.json"
 
@@ -57,6 +60,11 @@ class ImportedCode:
     bundle: Path
     # The classes that were passed directly, by `module:Class`.
     classes: Mapping[str, type[Agent]] = field(default_factory=dict)
+    notebook: Notebook | None = None  # The saved form of those that a notebook defines.
+
+    @property
+    def notebook_source(self) -> bytes:
+        return self.notebook.source if self.notebook else b""
 
     def stored(self) -> tuple[str, Path]:
         return self.digest, self.bundle

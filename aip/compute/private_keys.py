@@ -10,9 +10,11 @@ from __future__ import annotations
 import base64
 import codecs
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+PART_BYTES = 32 * 2**20  # A larger file is searched in parts, to bound the memory.
+_OVERLAP_BYTES = 4_096  # This is longer than any match.
 # A PEM key must have a base64 body, which may follow headers such as `Proc-Type`. Source code that merely mentions the BEGIN
 # line therefore does not match. The body may contain backslashes, because JSON can write a slash as `\/`.
 _PEM = rb"BEGIN [A-Z0-9 ]{0,40}PRIVATE KEY(?: BLOCK)? ?-{4}(?:(?!END ).){0,400}?[A-Za-z0-9+/\\]{40}"
@@ -50,4 +52,11 @@ def has_private_key(data: bytes) -> bool:
 
 def private_keys(folder: Path, files: Iterable[Path]) -> list[Path]:
     """Return the files, given relative to `folder`, that contain a private key."""
-    return [file for file in files if has_private_key((folder / file).read_bytes())]
+    return [file for file in files if any(map(has_private_key, _parts(folder / file)))]
+
+
+def _parts(file: Path) -> Iterator[bytes]:
+    with file.open("rb") as opened:
+        for start in range(0, file.stat().st_size, PART_BYTES):
+            opened.seek(start)
+            yield opened.read(min(PART_BYTES + _OVERLAP_BYTES, file.stat().st_size))

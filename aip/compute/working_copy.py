@@ -14,7 +14,7 @@ starts or stops. This also cleans up after `kill -9`.
 The code may have written files into the copy. These files are saved to the bundle before the copy is removed. Without
 encryption, the code would have written them there directly.
 
-A copy is no larger than the size limit of a bundle. Larger `knowledge` folders are read in place, and never copied.
+A copy is no larger than the size limits of a bundle. Larger `knowledge` folders are read in place, and never copied.
 """
 
 from __future__ import annotations
@@ -221,6 +221,7 @@ def _save_written(copy: Path, bundle: Path, filled_ns: int) -> None:
     for file in _files(copy):
         if file.is_file() and file.lstat().st_mtime_ns != filled_ns:
             (saved := bundle / file.relative_to(copy)).parent.mkdir(parents=True, exist_ok=True)
+            saved.unlink(missing_ok=True)  # Other bundles may share it (`large_files.py`).
             shutil.copyfile(file, saved)
 
 

@@ -403,7 +403,7 @@ def test_an_unsafe_member_is_refused_in_spite_of_a_valid_checksum(bad: Member, f
 
 @pytest.mark.parametrize(
     ("head", "error"),
-    [(b'{"format": 3}', FromLater), (b'{"format": 0}', Corrupt), (b"[" * 5_000, Corrupt), (b"\xff", Corrupt)],
+    [(b'{"format": 4}', FromLater), (b'{"format": 0}', Corrupt), (b"[" * 5_000, Corrupt), (b"\xff", Corrupt)],
     ids=["later", "none", "deep", "no text"],
 )
 def test_an_unknown_format_is_refused(head: bytes, error: type[Exception], file: Path, new: Path) -> None:

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import replace
+from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self, cast
 
@@ -71,7 +72,7 @@ class Transport(RunStreams, Protocol):
 
     def submit(
         self,
-        plan_path: Path | str,
+        plan_path: Path | str | Mapping[str, Any],
         inputs: Json,
         *,
         idempotency_key: str = "",
@@ -86,6 +87,7 @@ class Transport(RunStreams, Protocol):
         Warnings, for example about a `data:` folder that is not replicated, go to the logger `aip.submit`.
 
         Args:
+            plan_path: The path of a plan file, or the same content as a mapping, where `agents` may hold the classes themselves.
             inputs: Values for the plan's `inputs`, by name.
             idempotency_key: A repeated submission with this key returns the first run.
             by: The person for whom a workflow works; by default the operating system's user. A gateway uses the API key's owner.
@@ -106,11 +108,14 @@ class Transport(RunStreams, Protocol):
         check_sent(inputs)
         if finish_old and not update:
             raise UsageError("`finish_old` is an option of an update", hint="pass update=True too")
-        return self._submit(Path(plan_path), inputs, idempotency_key, by, rank_by, update, force, finish_old)
+        if not isinstance(plan_path, str | PathLike | Mapping):
+            raise UsageError(f"submit takes a plan, not {plan_path!r:.80}", hint="pass its path, or a map")
+        plan = plan_path if isinstance(plan_path, Mapping) else Path(plan_path)
+        return self._submit(plan, inputs, idempotency_key, by, rank_by, update, force, finish_old)
 
     def _submit(
         self,
-        plan_path: Path,
+        plan_path: Path | Mapping[str, Any],
         inputs: Json,
         key: str,
         by: str,

@@ -16,7 +16,7 @@ import msgspec
 from aip.actors.records.platform import holder_lock_path, read_record
 
 from ...base.system.private_file import write_private
-from ...compute.bundle import digest_of, files_of, warn_once
+from ...compute.bundle import digest_of, files_of, origin_of, refuse_outer_links, warn_once
 from ...compute.inspection import Setup, inspect_code, remembered
 from ...errors import UsageError
 from ...storage.settings import Home
@@ -79,6 +79,7 @@ class Code(NamedTuple):
             require_image(host_features().podman, image)
         else:
             host_features().require(Demand())
+        refuse_links_behind(self.root)  # The manifests may be cached.
         if self.application_folder is not None:
             from ...compute.application_files import complete
 
@@ -140,12 +141,23 @@ def embedded_code(home: Home, folder: Path) -> Code | None:
     )
 
 
+def refuse_links_behind(bundle: Path) -> None:
+    """Raise `UsageError` if a bundle for a sandbox has files from outside its folder."""
+    origin, files = origin_of(bundle), list[Path]()
+    if origin and origin.folder:
+        # An application's folder may be too large. A sandbox then gets none of its other files.
+        with contextlib.suppress(OSError, UsageError):
+            files = files_of(Path(origin.folder))
+        refuse_outer_links(Path(origin.folder), files)
+
+
 def in_sandboxes(folder: Path, entries: Sequence[str], image: str) -> dict[str, dict[str, Any]]:
     from aip.actors.sandboxed import host_features
 
     from ...compute.sandbox import Demand, inspect_sandboxed
     from ...compute.working_copy import working_copy
 
+    refuse_links_behind(folder)
     rng = random.Random(os.urandom(16))
     with working_copy(folder) as copy:
         return inspect_sandboxed(copy, entries, host_features(), Demand(), rng, image)

@@ -114,10 +114,12 @@ def upgrade(
     project: str = "",
     by: str = "",
     force: bool = False,
+    pools: list[PoolSpec] | None = None,
 ) -> list[UpgradeRow]:
     """Upgrade the agents of one class (`module:Class`), or of every class in the folder. Return one row per class.
 
-    The agents belong to `project`, or to the default project. `by` is the person who requests the upgrade.
+    The agents belong to `project`, or to the default project. `by` is the person who requests the upgrade. With `pools`,
+    only the agents of those pools move.
 
     `share` is the percentage of agents that move to the new version at first. Below 100, the new version is called a canary.
     With `watch`, the canary's turns are monitored. Their outcomes decide whether the remaining agents move too
@@ -133,7 +135,7 @@ def upgrade(
             "watching a canary needs a positive duration, and a share that leaves agents on both versions",
             hint="give a share below 100 %, and a duration such as 10m",
         )
-    pools = _pools_of(platform, project)
+    pools = pools or _pools_of(platform, project)
     entries = [entry] if entry else _deployed_entries(platform, folder, pools)
     # Prepare the new versions of all classes before upgrading any, so that an error in one class changes nothing.
     standing = platform.get(platform.shard.standing())
@@ -210,6 +212,11 @@ def _pools_of(platform: Connection, project: str) -> list[PoolSpec]:
         ProjectStore(platform.home).page().project(project)
     pools = platform.get(platform.orchestrator.declared())
     return [pool for pool in pools if project_of_pool(pool.pool) == project and not pool.rehearses]
+
+
+def deployed_alone(platform: Connection, entry: str) -> list[PoolSpec]:
+    """Return the pools in which the class `entry` was deployed without a plan, oldest first."""
+    return [pool for pool in _pools_of(platform, "") if not pool.names and entry in _entries(pool).values()]
 
 
 def _await_idle(platform: Connection, rows: list[UpgradeRow], drain: bool) -> None:

@@ -96,12 +96,12 @@ class Embedded:
             PlanInvalid: The plan has mistakes.
             Unavailable: The plan or the stored work needs Ray, a Ray-based platform is using the data directory, or
                 gevent or eventlet has patched this process.
-            UsageError: This process has an open platform already.
+            UsageError: This process has an open platform already. A notebook's is closed instead, if `home` is the same.
         """
         from ..lifetime import refuse_repeated_script
         from ..local import connect, repeat_erasures
         from ..local_connection import LocalConnection
-        from .worker import Worker
+        from .worker import Worker, close_for_notebook
 
         refuse_repeated_script()
         if self._opened is not None:
@@ -117,6 +117,8 @@ class Embedded:
                 hint='pass home=".aip", or set AIP_HOME',
             )
         home = Home.find(self._home, database.url, database.schema)
+        if not LocalConnection.test_home:
+            close_for_notebook(home)
         # Start no worker in a test, where the test harness already runs a platform.
         worker = (
             None

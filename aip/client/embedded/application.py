@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import sys
@@ -10,9 +9,9 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -25,10 +24,10 @@ from aip.actors.records.run_spec import RunSpec, read_spec
 from aip.actors.records.unfinished import latest_run, unfinished_runs
 
 from ...agent import Agent
+from ...base.ids import NOTEBOOK
 from ...compute.imported_code import ImportedCode
 from ...errors import AIPError, Killed, Unavailable, UsageError, UserError
 from ...governance.audit.entry import batch_by
-from ...migrations.versions import API_VERSION
 from ...orchestration.machine.run_lifecycle import ENDED, RunState
 from ...orchestration.parse import parse
 from ...orchestration.stored_runs import last_view
@@ -38,11 +37,15 @@ from ...storage.settings import DATABASE_SCHEMA, DEFAULT_LIMITS, Home
 from ..deployment import build, plan_code
 from ..deployment.move_to_ray import templates
 from ..deployment.plan_rules import checked_rules
+from ..deployment.plan_source import PlanMap, of_notebook
 from ..deployment.update_check import kind_warnings
 from ..interface import whoami
 from ..local import Platform
 from ..worker_roster import short_hash
 from .release import Release, plans_of
+
+if TYPE_CHECKING:
+    from ...compute.notebook import Notebook
 
 PlanSource = str | os.PathLike[str] | Mapping[str, Any]
 
@@ -259,11 +262,16 @@ def _is_same_service(run: RunSpec, spec: RunSpec) -> bool:
 
 
 @contextmanager
-def imported(home: Home, plan: PlanSource, files: Sequence[str] = ()) -> Iterator[Application]:
-    """Import and check the application's agents. Inside the `with` block, plans from the same folder use the imported classes."""
+def imported(
+    home: Home, plan: PlanSource, files: Sequence[str] = (), later: PlanMap | None = None
+) -> Iterator[Application]:
+    """Import and check the application's agents. Inside the `with` block, plans from the same folder use the imported classes.
+
+    `later` stands in for the plan once a notebook has submitted further classes.
+    """
     classes: dict[str, type[Agent]] = {}
     if isinstance(plan, Mapping):
-        source, folder, classes = _of_map(plan)
+        source, folder, classes = PlanMap.of(plan, is_embedded=True)
         file = "the plan of aip.embed"
     elif isinstance(plan, str | os.PathLike):
         source, folder, file = build.read_plan(Path(plan)), Path(plan).resolve().parent, str(plan)
@@ -272,6 +280,7 @@ def imported(home: Home, plan: PlanSource, files: Sequence[str] = ()) -> Iterato
             f"aip.embed takes a plan, not {plan!r:.80}",
             hint='pass its path, or a map such as {"metadata": {"name": "shop"}, "agents": {"support": Support}}',
         )
+    source, folder, classes = later or (source, folder, classes)
     parsed = parse(source, file)
     _refuse_unguarded_tools()
     _name_the_program(folder)
@@ -287,10 +296,13 @@ def imported(home: Home, plan: PlanSource, files: Sequence[str] = ()) -> Iterato
         added = {name: value for name, value in variables.items() if name not in os.environ}
     os.environ.update(added)
     try:
-        imported = ImportedCode(folder, "", folder, classes)
+        imported = ImportedCode(folder, "", folder, classes, saved(classes))
         release = Release.of(home, parsed, source, file, imported, files)
-        code = plan_code.IMPORTED[home.root] = ImportedCode(
-            Path(release.selection.folder), release.digest, home.code / release.digest, classes
+        code = plan_code.IMPORTED[home.root] = replace(
+            imported,
+            folder=Path(release.selection.folder),
+            digest=release.digest,
+            bundle=home.code / release.digest,
         )
         agents = parse(release.source, file).agents.values()
         texts = (
@@ -309,6 +321,16 @@ def imported(home: Home, plan: PlanSource, files: Sequence[str] = ()) -> Iterato
         plan_code.IMPORTED.pop(home.root, None)
         for name in added:
             os.environ.pop(name, None)
+
+
+def saved(classes: Mapping[str, type[Agent]]) -> Notebook | None:
+    """Return the module for those of the classes that a notebook defines. In this process, its name stands for the notebook."""
+    if not (own := of_notebook(classes)):
+        return None
+    from ...compute.notebook import MAIN, save
+
+    sys.modules[NOTEBOOK], RECORDED_MODULES[MAIN] = sys.modules[MAIN], NOTEBOOK
+    return save(own, runs_here=True)
 
 
 def _refuse_unguarded_tools() -> None:
@@ -332,49 +354,3 @@ def _name_the_program(folder: Path) -> None:
         name = program.__spec__.name if program.__spec__ else path.stem
         if name not in sys.stdlib_module_names and sys.modules.setdefault(name, program) is program:
             RECORDED_MODULES[program.__name__] = name
-
-
-def _of_map(plan: Mapping[str, Any]) -> tuple[bytes, Path, dict[str, type[Agent]]]:
-    """Convert a plan given as a mapping to JSON source.
-
-    Return the source, the folder from which the plan's classes were imported, and those classes by `module:Class`.
-    """
-    agents, classes, folders = plan.get("agents"), dict[str, type[Agent]](), list[Path]()
-    if not isinstance(agents, Mapping):
-        raise UsageError("the plan has no map of agents", hint='write {"agents": {"support": Support}}')
-    named = {
-        name: dict(agent) if isinstance(agent, Mapping) else {"use": agent} for name, agent in agents.items()
-    }
-    for name, agent in named.items():
-        if isinstance(kind := agent.get("use"), type) and issubclass(kind, Agent):
-            agent["use"], folder = _entry_of(name, kind)
-            if classes.setdefault(agent["use"], kind) is not kind:
-                raise UsageError(
-                    f"two classes of the plan are named {agent['use']}", hint="rename one of them"
-                )
-            folders += [] if build.is_own(agent["use"]) else [folder]
-    try:
-        text = json.dumps(
-            {"apiVersion": API_VERSION, "kind": "Plan", **plan, "agents": named}, indent=1, ensure_ascii=False
-        )
-    except (TypeError, ValueError) as error:
-        raise UsageError(
-            f"the plan has a value that is not plain data: {error}",
-            hint='name an agent by its class, or as "module:name"',
-        ) from None
-    return text.encode(), folders[0] if folders else Path.cwd(), classes
-
-
-def _entry_of(name: str, kind: type[Agent]) -> tuple[str, Path]:
-    """Return a class's `module:Class`, and the folder on the import path that contains its module."""
-    module = sys.modules.get(kind.__module__)
-    file = getattr(module, "__file__", None)
-    is_made_by_aip = build.is_own(f"{kind.__module__}:") and getattr(module, kind.__name__, None) is not kind
-    if module is None or file is None or is_made_by_aip:
-        raise UsageError(
-            f"the class of the agent {name} is not defined in a file of the application",
-            hint='assign the class to a name in a module, and write "module:name" in the plan',
-        )
-    path = Path(file).resolve()
-    module_name = module.__spec__.name if module.__spec__ else path.stem
-    return f"{module_name}:{kind.__name__}", path.parents[module_name.count(".") + (path.stem == "__init__")]

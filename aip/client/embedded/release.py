@@ -71,8 +71,9 @@ class Release(NamedTuple):
                     text.encode("latin-1"),
                     is_inherited=True,
                 )
-        selection, outside = _select(plan, Path(file).name, code, files)
-        digest, bundle = _unchanged_copy(home, plan.name, code.folder) or selection.store(home.code)
+        selection, outside = select(plan, Path(file).name, code, files)
+        whole = None if code.notebook else _unchanged_copy(home, plan.name, code.folder)
+        digest, bundle = whole or selection.store(home.code, code.notebook_source)
         renewed(bundle)  # Mark the bundle as in use, or a failed submission would delete it.
         _warn_of_other_modules(selection, bundle)
         others = [other.digest() for other in outside]
@@ -114,7 +115,7 @@ def plans_of(plan: Plan, name: Path, folder: Path, seen: set[str]) -> Iterator[t
                 yield from plans_of(parse(build.read_plan(folder / inner), inner), Path(inner), folder, seen)
 
 
-def _select(
+def select(
     plan: Plan, name: str, code: ImportedCode, files: Sequence[str]
 ) -> tuple[Selection, list[Selection]]:
     """Return the selection of the plan's folder, and that of each package or module of agents that lies elsewhere."""
@@ -124,7 +125,8 @@ def _select(
             raise UsageError(
                 f"files: there is no {file} in {folder}", hint="name a file or folder in the plan's folder"
             )
-    chosen, outside = Selection(str(folder), [".", "src"], [], [*files], []), list[Selection]()
+    imports = [*code.notebook.imports] if code.notebook else []
+    chosen, outside = Selection(str(folder), [".", "src"], imports, [*files], []), list[Selection]()
     for path, each in plans_of(plan, Path(name), folder, set()):
         if lacking := missing_extras(each, {}):
             raise build.invalid(str(path), lacking)

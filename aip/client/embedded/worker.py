@@ -18,11 +18,12 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait  # noqa: F401 - see the last line
 from contextlib import ExitStack, suppress
 from dataclasses import astuple
-from typing import TYPE_CHECKING, ClassVar
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.launch.embedded import HostType, drop_inherited, holding, import_platform
@@ -36,8 +37,11 @@ from ...base.system import database_health
 from ...compute.bundle import renewed
 from ...compute.imported_code import HeldCode, ImportedCode
 from ...errors import AIPError, PlatformUnavailable, Unavailable, UsageError
+from ...orchestration.parse import parse
 from ...storage import environment_name
 from ...storage.settings import DatabaseSettings, Home
+from ..deployment.plan_code import IMPORTED
+from ..deployment.plan_source import FILE, PlanMap, of_notebook
 from ..green_threads import patching_library, refuse_embedding
 from ..local_connection import LocalConnection
 from ..worker_roster import (
@@ -52,7 +56,7 @@ from ..worker_roster import (
     mark_of,
     short_hash,
 )
-from .application import Application, PlanSource, imported
+from .application import Application, PlanSource, imported, saved
 from .frozen_holder import HolderWatch, holders_pulses
 from .release import imported_files
 from .release_check import ReleaseCheck
@@ -60,6 +64,8 @@ from .succession import Succession
 
 if TYPE_CHECKING:
     from aip.actors.database.attachment import Attachment
+
+    from ...agent import Agent
 
 LOOK_EVERY_S = 0.1  # How often a worker looks at the others during a takeover.
 # How often it looks while a platform serves it. A request that finds no platform makes it look at once.
@@ -75,6 +81,7 @@ ASK_AFTER_S = 5.0
 RENEW_EVERY_S = 60.0
 
 _log = logging.getLogger("aip.embedded")
+_taking = threading.RLock()
 
 
 class _Outranked(Exception):
@@ -106,7 +113,9 @@ class Worker:
         required: bool = True,
         files: Sequence[str] = (),
         database: DatabaseSettings | None = None,
+        later: PlanMap | None = None,
     ) -> None:
+        self._later = later
         self._database = database or DatabaseSettings()
         self._attachment: Attachment | None = None
         self._plan, self._host_type, self._is_required = plan, host_type, required
@@ -186,6 +195,34 @@ class Worker:
             self._opened.close()
             Worker.current = Home.embedded = LocalConnection._is_served = LocalConnection._ask = None
 
+    def take(self, classes: Mapping[str, type[Agent]], source: bytes, is_update: bool) -> None:
+        """Start again as a new release, if a notebook has defined these classes or what they use since this one began.
+
+        `source` is the plan that names them, or empty. It replaces the application's own plan if it has that name.
+        """
+        if not self._has_entered or not of_notebook(classes):
+            return
+        application, code = self._application, self._application.code
+        if not source or parse(source, FILE).name != application.name:
+            source = application.source
+        elif application.is_service and not is_update:
+            return  # The platform refuses a second submission of a service, which must then change nothing.
+        later = PlanMap(source, code.folder, {**code.classes, **classes})
+        before, now = code.notebook, saved(later.classes)
+        if before and now and (before.definitions, application.source) == (now.definitions, source):
+            return
+        earlier = self._later or PlanMap(application.source, code.folder, {**code.classes})
+        try:
+            self._restart(later)
+        except Exception:
+            self._restart(earlier)
+            raise
+
+    def _restart(self, later: PlanMap) -> None:
+        self.close()
+        options: dict[str, Any] = {"files": self._files, "database": self._database, "later": later}
+        Worker.__init__(self, self.home, self._plan, self._host_type, **options)
+
     def _is_served(self, record: PlatformRecord | None) -> bool:
         """Return whether a request may go to this platform now. Raises `PlatformUnavailable` if waiting would not help."""
         if self.problem is None:
@@ -230,7 +267,7 @@ class Worker:
         self._attach()
         with ExitStack() as opened:
             try:
-                application = opened.enter_context(imported(self.home, self._plan, self._files))
+                application = opened.enter_context(imported(self.home, self._plan, self._files, self._later))
             except SystemExit as error:
                 if self._is_required:
                     raise
@@ -485,6 +522,23 @@ class Worker:
         self._roster.set_state(WAITS)
         self._roster.mark_deployed()
         self._served_by, self._succession.has_fallen_back = record.platform_id, False
+
+
+def take_classes(
+    home: Home, classes: Mapping[str, type[Agent]], source: bytes = b"", *, is_update: bool = False
+) -> Path:
+    """Let the platform that this process embeds run these classes (`Worker.take`), and return the folder of its code."""
+    with _taking:
+        if Worker.current is not None:
+            Worker.current.take(classes, source, is_update)
+        return IMPORTED[home.root].folder
+
+
+def close_for_notebook(home: Home) -> None:
+    """Close this process's platform in `home` if a notebook has opened it, since the cell that did so is running again."""
+    worker, code = Worker.current, IMPORTED.get(home.root)
+    if worker is not None and code is not None and code.notebook is not None:
+        worker.close()
 
 
 def _stamp(file: str) -> tuple[int, int] | None:

@@ -32,6 +32,7 @@ from __future__ import annotations
 import os
 import resource
 import shutil
+import stat
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator, Mapping
@@ -39,6 +40,7 @@ from pathlib import Path
 
 import msgspec
 
+from ..large_files import LARGE_BYTES
 from . import kernel, seccomp
 from .host_features import TRANSIENT, HostFeature
 from .limits import SandboxLimits
@@ -148,7 +150,7 @@ def root(spec: LaunchSpec) -> None:
     kernel.mount("aip", CODE, "tmpfs", QUIET, f"size={limits.code_bytes + 2**20},mode=0755")
     if spec.code_root:
         # Copy instead of mounting, since the agent runs as another user who may be unable to read the bundle.
-        _copy(HOST + spec.code_root, CODE)
+        _copy(HOST + spec.code_root, CODE, mounts_large=True)
     kernel.seal(CODE)
     if spec.playback is not None:
         os.mkdir(SCRATCH)
@@ -174,8 +176,8 @@ def end_root() -> None:
     kernel.mount("none", "/", "", kernel.MS_REMOUNT | kernel.MS_BIND | kernel.MS_RDONLY | QUIET)
 
 
-def _copy(source: str, target: str) -> None:
-    """Copy files and folders, and make them world-readable.
+def _copy(source: str, target: str, *, mounts_large: bool = False) -> None:
+    """Copy files and folders, and make them world-readable. With `mounts_large`, a large file that all may read is mounted.
 
     Links are skipped, because the host is still mounted and they could point to any file.
     """
@@ -183,12 +185,20 @@ def _copy(source: str, target: str) -> None:
         place = os.path.join(target, entry.name)
         if entry.is_dir(follow_symlinks=False):
             os.mkdir(place, 0o755)
-            _copy(entry.path, place)
+            _copy(entry.path, place, mounts_large=mounts_large)
+        elif mounts_large and _is_large_and_public(entry.stat(follow_symlinks=False)):
+            bind(entry.path, place)
         elif entry.is_file(follow_symlinks=False):
             source_fd = os.open(entry.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
             with os.fdopen(source_fd, "rb") as reader, open(place, "xb") as writer:
                 shutil.copyfileobj(reader, writer)
                 os.fchmod(writer.fileno(), 0o644)
+
+
+def _is_large_and_public(status: os.stat_result) -> bool:
+    return (
+        stat.S_ISREG(status.st_mode) and status.st_size >= LARGE_BYTES and bool(status.st_mode & stat.S_IROTH)
+    )
 
 
 def show(path: str, shown: list[str]) -> None:

@@ -31,7 +31,7 @@ import msgspec
 from ...errors import Corrupt, FromLater
 from .encryption import MAGIC, Decryptor, Encryptor
 
-FORMAT = 2  # Format 1 did not include agents' files.
+FORMAT = 3  # Format 1 did not include agents' files, and format 2 had no `Contents.links`.
 HEAD, HOME, CONTENTS, CHECKSUM = "backup.json", "home/", "contents.json", "sha256"
 COMPRESSION_LEVEL = 1  # The fastest level, since a backup shares the processors with a running platform.
 CHUNK_BYTES = 2**20
@@ -65,6 +65,8 @@ class Contents(msgspec.Struct, frozen=True):
     keys_left_out: tuple[str, ...]
     removed: tuple[str, ...]
     was_running: bool | None = None  # None in backups of earlier versions, which did not record this.
+    # The large files of code that are no members, each with the member that has its content (`compute/large_files.py`).
+    links: dict[str, str] = {}
 
 
 @dataclass(frozen=True, slots=True)

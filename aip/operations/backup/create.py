@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from contextlib import closing, nullcontext
+from collections.abc import Iterator
+from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
@@ -12,6 +13,7 @@ from aip.actors.records.platform import refuse_half_restored
 from aip.actors.records.running import is_running
 
 from ...base.system.private_file import private_file
+from ...compute.large_files import LARGE_BYTES
 from ...consensus.settings import RESTORE, group_of
 from ...errors import NotFound, Unavailable, UsageError
 from ...storage import stores
@@ -88,6 +90,27 @@ def _check_target(home: Home, path: Path, *, force: bool) -> None:
         raise UsageError(f"{path} exists already", hint="choose another name, or add --force")
 
 
+class _LinkingSink:
+    """Writes a file that several bundles share only once, and notes its other names in `links`."""
+
+    def __init__(self, home: Home, archive: ArchiveWriter) -> None:
+        self._root, self._archive = home.root, archive
+        self._first: dict[tuple[int, int, float], str] = {}  # The member, by the file's inode, size and time.
+        self.links: dict[str, str] = {}
+
+    def add_file(self, path: str, size_bytes: int, changed_s: float, chunks: Iterator[bytes]) -> None:
+        first = path
+        if size_bytes >= LARGE_BYTES and path.startswith(f"{stores.CODE.path}/"):
+            with suppress(FileNotFoundError):
+                if (status := (self._root / path).stat()).st_nlink > 1:
+                    first = self._first.setdefault((status.st_ino, size_bytes, changed_s), path)
+        self.links.pop(path, None)
+        if first == path:
+            self._archive.add_file(path, size_bytes, changed_s, chunks)
+        else:
+            self.links[path] = first
+
+
 def _write(
     home: Home, file: BinaryIO | Encryptor, copy_of: Home | None, *, with_keys: bool, with_data: bool
 ) -> BackupResult:
@@ -102,7 +125,9 @@ def _write(
         is_index = path.endswith("-shm") and is_own(path) and is_shared_memory(home.root / path)
         return not is_index and is_copied(path, with_keys=with_keys, with_data=with_data)
 
-    with closing(Snapshot(home.root, is_wanted, archive, is_in_place=is_own)) as snapshot:
+    with closing(
+        Snapshot(home.root, is_wanted, sink := _LinkingSink(home, archive), is_in_place=is_own)
+    ) as snapshot:
         taken = snapshot.take()
     if not os.path.samestat(before, home.root.stat()):
         raise Unavailable(f"{home.root} was replaced during the backup", hint="repeat the backup")
@@ -110,11 +135,12 @@ def _write(
         if folder:
             archive.add_folder(folder, changed_s)
     for path in taken.removed:
-        del archive.sizes[path]
+        archive.sizes.pop(path, None)
+        sink.links.pop(path, None)
     included = tuple(sorted(path for path in archive.sizes if kind_of(path) is Kind.KEY))
     left_out = tuple(path for path in taken.left_out if kind_of(path) is Kind.KEY and not is_wanted(path))
     was_running = was_running or is_running(home)
-    archive.finish(Contents(taken.at_s, included, left_out, tuple(taken.removed), was_running))
+    archive.finish(Contents(taken.at_s, included, left_out, tuple(taken.removed), was_running, sink.links))
     warnings = keys_elsewhere(home)
     if others := [path for path in taken.left_out if kind_of(path) is Kind.FOREIGN or is_wanted(path)]:
         more = f" and {len(others) - NAMED_MAX} more" if len(others) > NAMED_MAX else ""

@@ -35,6 +35,7 @@ from aip.base.system.listing import is_litter
 from ...base.system import sync_file
 from ...base.system.private_file import sync_folder, write_private
 from ...compute.bundle import make_readable
+from ...compute.large_files import LARGE_BYTES, share
 from ...consensus.settings import folder_of
 from ...errors import AIPError, FromLater, NotFound, UsageError
 from ...governance.audit.log_writer import LogWriter
@@ -72,6 +73,7 @@ class _Verified:
     folders: dict[str, int]  # The modification time of each folder.
     size_bytes: int
     original: Home
+    links: dict[str, int]  # The index of the member that has the content of each shared file.
 
 
 def restore(
@@ -122,6 +124,7 @@ def restore(
 
 def _verify(archive: ArchiveReader) -> _Verified:
     files: dict[str, int] = {}
+    firsts: dict[str, int] = {}
     sizes: dict[str, int] = {}
     folders: dict[str, int] = {}
     for number, member in enumerate(archive.members()):
@@ -131,9 +134,17 @@ def _verify(archive: ArchiveReader) -> _Verified:
             folders[member.path] = member.changed_s
         else:
             files[member.path], sizes[member.path] = number, member.size_bytes
-    for path in archive.contents.removed:
+            if member.size_bytes >= LARGE_BYTES:
+                firsts.setdefault(member.path, number)
+    # A link stands for the first member of a name. A later one is that bundle's own, changed copy.
+    links = {path: firsts.get(first, -1) for path, first in archive.contents.links.items()}
+    for path, number in links.items():
+        is_plain = path.startswith(f"{stores.CODE.path}/") and path.rpartition("/")[2] not in ("", ".", "..")
+        if number < 0 or not is_plain or "\0" in path:
+            raise archive.damaged(f"the link {path[:200]!a} is no file of code, or leads to no member")
+    for path in (*archive.contents.removed, *links):
         files.pop(path, None)
-    for path in (*files, *folders):
+    for path in (*files, *folders, *links):
         above = path.removesuffix("/").rpartition("/")[0]
         if f"{path}/" in folders or (above and f"{above}/" not in folders):
             raise archive.damaged(
@@ -141,7 +152,7 @@ def _verify(archive: ArchiveReader) -> _Verified:
             )
     size_bytes = sum(sizes[path] for path in files)
     return _Verified(
-        archive.checksum, archive.contents, files, folders, size_bytes, Home(Path(archive.head.home))
+        archive.checksum, archive.contents, files, folders, size_bytes, Home(Path(archive.head.home)), links
     )
 
 
@@ -236,14 +247,23 @@ def _unpack(file: BinaryIO, name: str, found: _Verified, root: Path) -> None:
     for folder in sorted(found.folders):
         (root / folder).mkdir(mode=0o700)
     file.seek(0)
-    archive = ArchiveReader(file, name)
+    archive, shared = ArchiveReader(file, name), dict[int, list[str]]()
+    for path, number in found.links.items():
+        shared.setdefault(number, []).append(path)
     for number, member in enumerate(archive.members()):
-        if found.files.get(member.path) == number:
-            _write_file(root, member, archive.chunks())
+        paths = [member.path] * (found.files.get(member.path) == number) + shared.get(number, [])
+        if paths:
+            _write_file(root, replace(member, path=paths[0]), archive.chunks())
+        for path in paths[1:]:
+            try:
+                os.link(root / paths[0], root / path)
+            except OSError:  # This file system has no hard links.
+                shutil.copy2(root / paths[0], root / path)
     if archive.checksum != found.checksum:
         raise archive.damaged("it changed while it was read")
-    for bundle in Home(root).code.glob("*/"):
+    for bundle in [*Home(root).code.glob("*/")]:
         make_readable(bundle)
+        share(bundle)
     for folder, changed_s in found.folders.items():
         # Restore the modification time, from which the retention period of uploaded agent code is counted.
         os.utime(root / folder, (changed_s, changed_s))

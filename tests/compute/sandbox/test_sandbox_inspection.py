@@ -92,3 +92,15 @@ def test_symlinks_in_a_bundle_are_not_exposed(tmp_path):
     with pytest.raises(PlanInvalid) as told:
         look(tmp_path, "agents:A")
     assert "['agents.py']" in told.value.message
+
+
+def test_a_sandbox_reads_a_file_that_is_larger_than_its_room_for_code_and_cannot_write_it(tmp_path):
+    (tmp_path / "agents.py").write_text(
+        "import os\nmodel = '/code/model'\n"
+        "raise ValueError(open(model, 'rb').seek(0, 2) >> 20, bool(os.statvfs(model).f_flag & os.ST_RDONLY))"
+    )
+    with (tmp_path / "model").open("wb") as model:
+        model.truncate(40 << 20)
+    (tmp_path / "model").chmod(0o644)
+    with pytest.raises(PlanInvalid, match=r"\(40, True\)"):
+        look(tmp_path, "agents:A")
