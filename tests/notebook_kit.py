@@ -41,8 +41,11 @@ class Payer(aip.Agent):
 
     @aip.capability(durable=True)
     async def pay(self, claim: Claim, ctx: aip.Context) -> list:
-        paid = await ctx.effect("pay", transfer, claim, key=ctx.once(claim.id))
-        return ["VERSION", paid, await ctx.update(Books.add, claim)]
+        return ["VERSION", await ctx.effect("pay", transfer, claim, key=ctx.once(claim.id))]
+
+    @aip.capability
+    async def note(self, claim: Claim, ctx: aip.Context) -> list:
+        return [await ctx.update(Books.add, claim)]
 
     @aip.capability(durable=True)
     async def pay_and_wait(self, claim: Claim, ctx: aip.Context) -> str:
@@ -50,10 +53,11 @@ class Payer(aip.Agent):
         await ctx.wait_for_event(f"go:{claim.id}")
         return "VERSION"
 
-plan = {"metadata": {"name": "notebook-desk"}, "agents": {"payer": Payer}}
+plan = {"metadata": {"name": "notebook-desk"}, "untrusted": "allow", "agents": {"payer": Payer}}
 
 def pay(id, address="notebook-desk.payer/ada"):
-    return platform.call(address, "pay", {"claim": {"id": id, "usd": 10}}, timeout_s=100)
+    claim = {"claim": {"id": id, "usd": 10}}
+    return platform.call(address, "pay", claim, timeout_s=100) + platform.call(address, "note", claim)
 """
 COUNTER = """
 class Count(pydantic.BaseModel):
@@ -98,7 +102,9 @@ class Kernel:
         for cell in cells:
             outputs.clear()
             reply = self._client.execute_interactive(cell, timeout=CELL_S, output_hook=outputs.append)
-            assert reply["content"]["status"] == "ok", "\n".join(reply["content"]["traceback"])
+            assert (result := reply["content"])["status"] == "ok", (
+                f"{result['ename']}: {result['evalue']} in {cell}"
+            )
         shown = [output["content"]["data"] for output in outputs if output["msg_type"] == "execute_result"]
         return ast.literal_eval(shown[0]["text/plain"]) if shown else None
 

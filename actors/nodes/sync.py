@@ -383,7 +383,7 @@ class NodeSyncClient:
 
     async def _fetch_large(self, digest: str, name: str, target: Path) -> None:
         with await asyncio.to_thread(target.open, "xb") as file:
-            while part := await self._control.code_part(digest, name, file.tell()):
+            while part := await self._control.code_part.once(digest, name, file.tell()):
                 await asyncio.to_thread(file.write, part)
 
 

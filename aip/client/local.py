@@ -473,7 +473,7 @@ class Platform(LocalConnection, PlatformAPI):
         from .deployment.idempotency import first_run
         from .deployment.unreplicated_data import data_warnings
 
-        options = {"idempotency_key": key, "rank_by": rank_by, "is_update": update}
+        options = {"idempotency_key": key, "rank_by": rank_by, "is_update": update, "force": force}
         spec = for_named_person(self._spec_of(plan_path, inputs, by, **options))
         warn(*data_warnings(self.home, spec))
         with removed_if_refused(self.home, spec.bundle):

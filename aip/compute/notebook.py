@@ -21,6 +21,7 @@ import annotationlib
 import ast
 import dataclasses
 import functools
+import inspect
 import io
 import os
 import pickle
@@ -37,6 +38,7 @@ from typing import Any, NamedTuple, NewType, TypeAliasType, TypeVar
 import cloudpickle
 import msgspec
 import pydantic
+from pydantic._internal._decorators import Decorator
 from pydantic.dataclasses import rebuild_dataclass
 
 from ..agent.contract import Capability
@@ -44,6 +46,7 @@ from ..agent.effects import TRANSACTIONS
 from ..base.ids import NOTEBOOK
 from ..base.signatures import annotations_of
 from ..errors import UsageError
+from ..runtime.durable.declarations import unguarded
 from ..storage.settings import VERSION
 from .private_keys import has_private_key
 
@@ -51,20 +54,19 @@ MAIN = "__main__"
 # The most that a notebook's classes and globals may take. Each release stores them anew, and they count as its code.
 SAVED_BYTES_MAX = 16 * 2**20
 _WRITER = f"AIP {VERSION} on Python {sys.version_info.major}.{sys.version_info.minor} ({MAGIC_NUMBER.hex()})"
-_SCHEMA = "__pydantic_core_schema__"
+_SCHEMAS = ("__pydantic_core_schema__", "__pydantic_validator__", "__pydantic_serializer__")
 # The attributes of classes that are derived from the others, or are caches.
 _DERIVED = (
-    _SCHEMA,
-    "__pydantic_validator__",
-    "__pydantic_serializer__",
+    *_SCHEMAS,
     "__pydantic_parent_namespace__",
     "__pydantic_setattr_handlers__",
     "__annotations_cache__",
     "__slotnames__",
 )
+_FRAMEWORKS = ("agents.", "deepagents", "langchain", "langgraph", "pydantic_ai")
 _CURE = (
     "make it in the agent's `on_start`, or load it with `aip.resource`; reach other agents through `ctx`, "
-    "and get secrets through the plan's `env`"
+    "and get secrets through the plan's `env`; or move the class to a module"
 )
 
 
@@ -86,23 +88,27 @@ def save(classes: Mapping[str, type], *, runs_here: bool = False) -> Notebook:
 
     With `runs_here`, agents use the live objects, and the module serves only replays. It then lacks such a value instead.
     """
-    left_out = set[str]()
+    left_out, comment = set[str](), ""
     while True:
         pickler = _Pickler(left_out)
         try:
             text = "\n".join(textwrap.wrap(b64encode(pickler.dump_all(classes)).decode(), 10_000))
         except _Unfit as unfit:
-            name, cause = unfit.args
+            name, cause, is_code = unfit.args
             if not runs_here or name in left_out:
                 raise UsageError(
                     f"the notebook's {name} cannot be sent with the agents that use it: {cause}", hint=_CURE
                 ) from unfit.__cause__
             left_out.add(name)
+            # A change to code that is left out would go unnoticed, so such a module is always a new release.
+            comment = f"# {os.urandom(8).hex()}\n" if is_code else comment
         else:
             source = (
                 f'from {__name__} import load as _load\n\n_load(globals(), "{_WRITER}", """\n{text}\n""")\n'
             )
-            return Notebook(source.encode(), frozenset(pickler.definitions), frozenset(pickler.imports))
+            return Notebook(
+                (comment + source).encode(), frozenset(pickler.definitions), frozenset(pickler.imports)
+            )
 
 
 def load(namespace: dict[str, Any], writer: str, text: str) -> None:
@@ -117,6 +123,9 @@ def load(namespace: dict[str, Any], writer: str, text: str) -> None:
         namespace[name] = unpickler.load()
     models, transactions = unpickler.load()
     TRANSACTIONS.update(transactions)
+    for model in models:  # Each was created without fields, and another model would reuse that schema.
+        for name in vars(model).keys() & _SCHEMAS:
+            delattr(model, name)
     for model in models:
         rebuild = model.model_rebuild if issubclass(model, pydantic.BaseModel) else None
         (rebuild or functools.partial(rebuild_dataclass, model))(
@@ -132,8 +141,12 @@ def _cached(function: Any, parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(function)
 
 
+class _OfFramework(pickle.PicklingError):
+    """A pickle would restore this object without the hooks that AIP has put into its constructor."""
+
+
 class _Unfit(Exception):
-    """A value cannot be saved. The arguments are its name and the cause."""
+    """A value cannot be saved. The arguments are its name, the cause, and whether it is code."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -198,7 +211,8 @@ class _Pickler(pickle._Pickler):
             except _Unfit:
                 raise
             except Exception as error:  # An object's own `__reduce__` may raise anything.
-                raise _Unfit(obj.name, f"{error}"[:500]) from error
+                is_code = isinstance(error, _OfFramework) or inspect.isfunction(obj.value)
+                raise _Unfit(obj.name, f"{error}"[:500], is_code) from error
         if type(obj) is str:
             obj = self._texts.setdefault(obj, obj)
         if type(obj) in (str, bytes) and has_private_key(
@@ -224,6 +238,10 @@ class _Pickler(pickle._Pickler):
             if obj.__module__ == MAIN:
                 self.definitions.add(obj)
             return self._function(obj, *reduced) if kind is FunctionType else self._class(obj, *reduced)
+        if any(base.__module__.startswith(_FRAMEWORKS) for base in kind.__mro__):
+            raise _OfFramework(
+                f"it has a {kind.__name__} of another framework, whose copy could bypass the guard"
+            )
         if kind in (set, frozenset):
             return kind, (sorted(obj, key=repr),)
         if obj is self._globals:
@@ -236,6 +254,8 @@ class _Pickler(pickle._Pickler):
         if kind is Capability:  # The fields from `_takes` on are filled by the first call.
             names = [field.name for field in dataclasses.fields(obj)]
             return kind, tuple(getattr(obj, name) for name in names[: names.index("_takes")])
+        if kind is Decorator:  # Its `cls_ref` ends with an address, and serves only pydantic's errors.
+            return kind, (obj.cls_ref.partition(":")[0], obj.cls_var_name, obj.func, obj.shim, obj.info)
         if kind is functools._lru_cache_wrapper and obj.__module__ == MAIN:
             return _cached, (obj.__wrapped__, obj.cache_parameters())
         return self._of_typing(obj)
@@ -278,10 +298,13 @@ class _Pickler(pickle._Pickler):
     def _class(self, kind: type, make: Any, arguments: Any, state: Any, *more: Any) -> Any:
         if issubclass(kind, msgspec.Struct):
             raise pickle.PicklingError(f"{kind.__name__} is a msgspec.Struct, which only a module can define")
-        attributes = {name: value for name, value in state[0].items() if name not in _DERIVED}
-        if _SCHEMA in vars(kind):
+        attributes = {
+            name: value for name, value in sorted(unguarded(state[0]).items()) if name not in _DERIVED
+        }
+        if vars(kind).keys() & _SCHEMAS:
             self._models.append(kind)
             attributes.pop("__signature__", None)
+            attributes["__pydantic_complete__"] = False
         if annotations := annotations_of(kind):
             attributes["__annotations__"] = annotations
             self._want_names(annotations.values())

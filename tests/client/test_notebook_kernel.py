@@ -88,6 +88,8 @@ def test_classes_that_a_kernel_defines_again_keep_their_states_keys_and_waiting_
         )
         with pytest.raises(AssertionError, match="does not support"):
             kernel.run(version(PAYER, "three"), broken)
+        with pytest.raises(AssertionError, match="the new definition is refused"):
+            kernel.run(version(PAYER, "three").replace("State = Books", "State = Count"), update)
         assert kernel.run("pay('b')") == ["one", 9, 6]
     assert (tmp_path / "ledger.txt").read_text().split() == ["a", "w", "b"]
     assert not list(tmp_path.glob(".aip/code/*/*.ipynb"))

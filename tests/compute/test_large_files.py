@@ -100,7 +100,7 @@ async def test_a_node_fetches_and_stores_a_large_file_once(folder, home, tmp_pat
         assert is_intact(node.code / stored.name)
     assert (stored_mib(node.code), control.sent_bytes // MIB) == (3, 3)
     with pytest.raises(NotFound):
-        await ControlClient(control).code_part(stored.name, "../../../app/agents.py", 0)
+        await ControlClient(control).code_part.once(stored.name, "../../../app/agents.py", 0)
 
 
 def test_a_backup_and_its_restore_have_a_large_file_once(folder, home, tmp_path):
@@ -154,11 +154,10 @@ def test_a_private_key_is_found_across_the_parts_of_a_large_file(tmp_path, monke
 def test_a_link_to_a_file_is_taken_and_any_other_is_named(folder, home, tmp_path, caplog):
     (tmp_path / "weights").write_bytes(b"weights")
     (tmp_path / ".env").write_text("KEY=1")
-    (home.secrets / "key").parent.mkdir(exist_ok=True)
-    (home.secrets / "key").write_text("secret")
-    (home.platform / "effects.key").touch()
+    home.platform.mkdir(exist_ok=True)
+    (key := home.platform / "effects.key").write_text("secret")
     targets = {"inner": "models/fraud.onnx", "outer": "../weights", "folder": "models", "nowhere": "gone"}
-    for name, target in (targets | {"settings": "../.env", "secret": home.secrets / "key"}).items():
+    for name, target in (targets | {"settings": "../.env", "secret": key}).items():
         (folder / name).symlink_to(target)
     _, stored = pack(folder, home.code)
     assert [str(file) for file in files_of(stored)] == ["inner", "models/fraud.onnx", "outer"]

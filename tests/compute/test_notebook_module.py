@@ -91,7 +91,7 @@ class Desk(Base):
     async def check(self, claim: Claim, quoted: "Quoted", ctx: aip.Context) -> list:
         if claim.id in {"x", "y", "z"}:
             raise Declined("no")
-        line = await ctx.step("line", lambda: claim.lines[0])
+        line = await ctx.step("line", lambda lines: lines[0], claim.lines)
         return [claim.id, type(line) is Line, double(line.usd), Point(quoted.n).x, bool(PATTERN.match("a")), book.__name__]
 
 class Chat(aip.LLMAgent):
@@ -105,7 +105,7 @@ from aip.testing import platform
 async def use():
     async with platform(Desk) as test:
         claim = {"id": "A", "lines": [{"usd": 2}], "parts": [{"id": "B"}], "box": {"item": 1}, "note": {"text": ""}}
-        return [await test.call("desk/a", "name"), await test.call("desk/a", "check", {"claim": claim, "quoted": {"n": 3}})]
+        return [await test.call("desk/a", "name"), await test.call("desk/a", "check", claim=claim, quoted={"n": 3})]
 
 from aip.agent.effects import is_transaction
 print(json.dumps([asyncio.run(use()), is_transaction(book), manifest(Desk), manifest(Chat)]))
@@ -185,6 +185,13 @@ def test_a_value_that_cannot_be_saved_is_refused_by_name_unless_the_agents_run_h
     first, edited = (notebook.save(session(**change, text=text), runs_here=True).source for text in "ab")
     assert first != edited
     assert len(first) < 20_000
+
+
+def test_an_object_of_another_framework_is_refused_or_makes_each_module_a_new_release(session):
+    tool = "type('Tool', (), {'__module__': 'langchain_core.tools'})()"
+    with pytest.raises(UsageError, match="a Tool of another framework"):
+        notebook.save(classes := session(tool))
+    assert notebook.save(classes, runs_here=True).source != notebook.save(classes, runs_here=True).source
 
 
 def test_a_module_of_other_versions_is_not_loaded():

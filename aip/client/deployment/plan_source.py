@@ -110,6 +110,7 @@ def spec_of(
     by: str,
     *,
     is_update: bool = False,
+    force: bool = False,
     **more: Any,
 ) -> RunSpec:
     """Check a plan, store its code, and return the spec of a run. `more` is passed to `build.prepare`."""
@@ -124,7 +125,7 @@ def spec_of(
         if home.root in plan_code.IMPORTED:
             from ..embedded.worker import take_classes
 
-            folder = take_classes(home, given.classes, given.source, is_update=is_update)
+            folder = take_classes(home, given.classes, given.source, is_update=is_update, force=force)
         elif of_notebook(given.classes):
             more["bundled"] = lambda: store_notebook(given, home.code)
     more |= {"by": by or whoami(), "density": platform.record.in_force.density}

@@ -68,7 +68,7 @@ def _of_class(platform: Connection, given: object, isolation: Isolation | str | 
         if is_embedded:
             from ..embedded.worker import take_classes
 
-            folder = take_classes(platform.home, plan.classes)
+            folder = take_classes(platform.home, plan.classes, force=force)
         elif of_notebook(plan.classes):
             _, folder = store_notebook(plan, Path(scratch))
         if not earlier:

@@ -295,6 +295,7 @@ def imported(
         ).variables(home)
         added = {name: value for name, value in variables.items() if name not in os.environ}
     os.environ.update(added)
+    running = {root: code for root, code in plan_code.IMPORTED.items() if root == home.root}
     try:
         imported = ImportedCode(folder, "", folder, classes, saved(classes))
         release = Release.of(home, parsed, source, file, imported, files)
@@ -319,6 +320,7 @@ def imported(
         yield application
     finally:
         plan_code.IMPORTED.pop(home.root, None)
+        plan_code.IMPORTED.update(running)  # A notebook checks its next release while this one runs.
         for name in added:
             os.environ.pop(name, None)
 

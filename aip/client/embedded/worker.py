@@ -42,6 +42,7 @@ from ...storage import environment_name
 from ...storage.settings import DatabaseSettings, Home
 from ..deployment.plan_code import IMPORTED
 from ..deployment.plan_source import FILE, PlanMap, of_notebook
+from ..deployment.update_check import check_release, runs_of
 from ..green_threads import patching_library, refuse_embedding
 from ..local_connection import LocalConnection
 from ..worker_roster import (
@@ -195,10 +196,11 @@ class Worker:
             self._opened.close()
             Worker.current = Home.embedded = LocalConnection._is_served = LocalConnection._ask = None
 
-    def take(self, classes: Mapping[str, type[Agent]], source: bytes, is_update: bool) -> None:
+    def take(self, classes: Mapping[str, type[Agent]], source: bytes, is_update: bool, force: bool) -> None:
         """Start again as a new release, if a notebook has defined these classes or what they use since this one began.
 
         `source` is the plan that names them, or empty. It replaces the application's own plan if it has that name.
+        The running release stays if the new one has mistakes or, without `force`, does not fit what is stored.
         """
         if not self._has_entered or not of_notebook(classes):
             return
@@ -211,14 +213,11 @@ class Worker:
         before, now = code.notebook, saved(later.classes)
         if before and now and (before.definitions, application.source) == (now.definitions, source):
             return
-        earlier = self._later or PlanMap(application.source, code.folder, {**code.classes})
-        try:
-            self._restart(later)
-        except Exception:
-            self._restart(earlier)
-            raise
-
-    def _restart(self, later: PlanMap) -> None:
+        with imported(self.home, self._plan, self._files, later) as fresh:
+            if not force:
+                spec = fresh.spec()
+                running = runs_of(self.home, spec, with_tasks=True)
+                check_release(self.home, spec, running, "the new definition is refused, since it")
         self.close()
         options: dict[str, Any] = {"files": self._files, "database": self._database, "later": later}
         Worker.__init__(self, self.home, self._plan, self._host_type, **options)
@@ -525,12 +524,17 @@ class Worker:
 
 
 def take_classes(
-    home: Home, classes: Mapping[str, type[Agent]], source: bytes = b"", *, is_update: bool = False
+    home: Home,
+    classes: Mapping[str, type[Agent]],
+    source: bytes = b"",
+    *,
+    is_update: bool = False,
+    force: bool = False,
 ) -> Path:
     """Let the platform that this process embeds run these classes (`Worker.take`), and return the folder of its code."""
     with _taking:
         if Worker.current is not None:
-            Worker.current.take(classes, source, is_update)
+            Worker.current.take(classes, source, is_update, force)
         return IMPORTED[home.root].folder
 
 

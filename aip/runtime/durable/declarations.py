@@ -26,6 +26,7 @@ Service = Annotated[T, SERVICE]
 Kept = Annotated[T, KEPT]
 """Declares a field of the context of an `agent_of` that lasts from one turn of a chat to the next: `cart: aip.Kept[Cart]`."""
 
+_PATCHED = ("__getattribute__", "__setattr__", "__delattr__")
 _MARKED = "__aip_guards_attributes__"
 
 
@@ -91,8 +92,16 @@ def guard_attributes(kind: Any, is_durable_code: Callable[[object], bool]) -> No
         check(self, name)
         plain_delete(self, name)
 
+    setattr(kind, _MARKED, {name: vars(kind)[name] for name in _PATCHED if name in vars(kind)})
     kind.__getattribute__, kind.__setattr__, kind.__delattr__ = get, put, delete
-    setattr(kind, _MARKED, True)
+
+
+def unguarded(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return a class's attributes as they were before `guard_attributes`."""
+    patched = (*_PATCHED, _MARKED) if _MARKED in attributes else ()
+    return {name: value for name, value in attributes.items() if name not in patched} | attributes.get(
+        _MARKED, {}
+    )
 
 
 def checkpoint_refusal() -> UsageError:
