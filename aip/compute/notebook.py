@@ -238,7 +238,7 @@ class _Pickler(pickle._Pickler):
             if obj.__module__ == MAIN:
                 self.definitions.add(obj)
             return self._function(obj, *reduced) if kind is FunctionType else self._class(obj, *reduced)
-        if any(base.__module__.startswith(_FRAMEWORKS) for base in kind.__mro__):
+        if any(str(base.__module__).startswith(_FRAMEWORKS) for base in kind.__mro__):
             raise _OfFramework(
                 f"it has a {kind.__name__} of another framework, whose copy could bypass the guard"
             )
