@@ -96,9 +96,7 @@ _withheld: SizedCache[str, frozenset[Path]] = SizedCache(SEARCHED_BYTES_MAX)
 class _BundleFiles(NamedTuple):
     files: list[Path]
     in_place: list[Path]  # The `knowledge` folders that do not fit into the bundle.
-    passed: list[
-        Path
-    ]  # The paths left out of the bundle: some symbolic links, and folders named in `SKIPPED`.
+    passed: list[Path]  # The paths that are left out: some symbolic links, and folders named in `SKIPPED`.
 
 
 class Origin(NamedTuple):

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping
+import threading
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
     from ..connection import Connection
 
 FILE = "plan.json"  # The name of a mapping in errors, and in an upload.
+# `Worker.take` of the worker that this process has, by data directory.
+TAKERS: dict[Path, Callable[[Mapping[str, type[Agent]], bytes, bool, bool], None]] = {}
+_taking = threading.RLock()
 
 
 class PlanMap(NamedTuple):
@@ -123,9 +127,7 @@ def spec_of(
         given = PlanMap.of(plan, is_embedded=home.root in plan_code.IMPORTED)
         source, file, folder = given.source, FILE, given.folder
         if home.root in plan_code.IMPORTED:
-            from ..embedded.worker import take_classes
-
-            folder = take_classes(home, given.classes, given.source, is_update=is_update, force=force)
+            folder = take_classes(home.root, given.classes, given.source, is_update=is_update, force=force)
         elif of_notebook(given.classes):
             more["bundled"] = lambda: store_notebook(given, home.code)
     more |= {"by": by or whoami(), "density": platform.record.in_force.density}
@@ -133,12 +135,27 @@ def spec_of(
         return build.prepare(home, source, file, folder, inputs, **more)
 
 
+def take_classes(
+    root: Path,
+    classes: Mapping[str, type[Agent]],
+    source: bytes = b"",
+    *,
+    is_update: bool = False,
+    force: bool = False,
+) -> Path:
+    """Let the platform that this process embeds in `root` run these classes, and return the folder of its code."""
+    with _taking:
+        if take := TAKERS.get(root):
+            take(classes, source, is_update, force)
+        return plan_code.IMPORTED[root].folder
+
+
 def store_notebook(given: PlanMap, store: Path) -> tuple[str, Path]:
     """Store a notebook's classes with the code in its folder as a bundle in `store`, and return its digest and path."""
     from ...compute.bundle import copies_of, store_files
     from ...compute.imported_code import ImportedCode
     from ...compute.notebook import save
-    from ..embedded.release import select
+    from .code_selection import select
 
     code = ImportedCode(given.folder, "", given.folder, given.classes, save(of_notebook(given.classes)))
     selection, _ = select(parse(given.source, FILE), FILE, code, ())

@@ -46,7 +46,7 @@ def _of_class(platform: Connection, given: object, isolation: Isolation | str | 
     """Deploy a class, move the agents of its earlier deployments to it, and return its type."""
     from ...agent import Agent
     from ..interface import whoami
-    from .plan_source import PlanMap, of_notebook, store_notebook
+    from .plan_source import PlanMap, of_notebook, store_notebook, take_classes
     from .upgrade import deployed_alone, upgrade
 
     if not (isinstance(given, type) and issubclass(given, Agent)):
@@ -66,9 +66,7 @@ def _of_class(platform: Connection, given: object, isolation: Isolation | str | 
         )
     with tempfile.TemporaryDirectory(prefix="aip-notebook-") as scratch:
         if is_embedded:
-            from ..embedded.worker import take_classes
-
-            folder = take_classes(platform.home, plan.classes, force=force)
+            folder = take_classes(platform.home.root, plan.classes, force=force)
         elif of_notebook(plan.classes):
             _, folder = store_notebook(plan, Path(scratch))
         if not earlier:

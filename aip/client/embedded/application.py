@@ -35,6 +35,7 @@ from ...runtime.transcripts.typed_values import RECORDED_MODULES
 from ...runtime.turns.frameworks import EARLIER_TOOLS, watch_imports
 from ...storage.settings import DATABASE_SCHEMA, DEFAULT_LIMITS, Home
 from ..deployment import build, plan_code
+from ..deployment.code_selection import plans_of
 from ..deployment.move_to_ray import templates
 from ..deployment.plan_rules import checked_rules
 from ..deployment.plan_source import PlanMap, of_notebook
@@ -42,7 +43,7 @@ from ..deployment.update_check import kind_warnings
 from ..interface import whoami
 from ..local import Platform
 from ..worker_roster import short_hash
-from .release import Release, plans_of
+from .release import Release
 
 if TYPE_CHECKING:
     from ...compute.notebook import Notebook

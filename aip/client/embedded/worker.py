@@ -22,7 +22,6 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait  # noqa: F401 - see the last line
 from contextlib import ExitStack, suppress
 from dataclasses import astuple
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from aip.actors.ipc.paths import NodePaths
@@ -41,7 +40,7 @@ from ...orchestration.parse import parse
 from ...storage import environment_name
 from ...storage.settings import DatabaseSettings, Home
 from ..deployment.plan_code import IMPORTED
-from ..deployment.plan_source import FILE, PlanMap, of_notebook
+from ..deployment.plan_source import FILE, TAKERS, PlanMap, of_notebook
 from ..deployment.update_check import check_release, runs_of
 from ..green_threads import patching_library, refuse_embedding
 from ..local_connection import LocalConnection
@@ -82,7 +81,6 @@ ASK_AFTER_S = 5.0
 RENEW_EVERY_S = 60.0
 
 _log = logging.getLogger("aip.embedded")
-_taking = threading.RLock()
 
 
 class _Outranked(Exception):
@@ -143,7 +141,7 @@ class Worker:
                     hint="call aip.embed once, and reach it elsewhere with aip.connect()",
                 )
             Worker.current, Home.embedded, LocalConnection._is_served = self, home, self._is_served
-            LocalConnection._ask = self._ask
+            LocalConnection._ask, TAKERS[home.root] = self._ask, self.take
             Home.embedded_database = self._database.completed()
         try:
             try:
@@ -194,6 +192,7 @@ class Worker:
             if self._attachment is not None:
                 self._attachment.close()
             self._opened.close()
+            TAKERS.clear()
             Worker.current = Home.embedded = LocalConnection._is_served = LocalConnection._ask = None
 
     def take(self, classes: Mapping[str, type[Agent]], source: bytes, is_update: bool, force: bool) -> None:
@@ -523,21 +522,6 @@ class Worker:
         self._served_by, self._succession.has_fallen_back = record.platform_id, False
 
 
-def take_classes(
-    home: Home,
-    classes: Mapping[str, type[Agent]],
-    source: bytes = b"",
-    *,
-    is_update: bool = False,
-    force: bool = False,
-) -> Path:
-    """Let the platform that this process embeds run these classes (`Worker.take`), and return the folder of its code."""
-    with _taking:
-        if Worker.current is not None:
-            Worker.current.take(classes, source, is_update, force)
-        return IMPORTED[home.root].folder
-
-
 def close_for_notebook(home: Home) -> None:
     """Close this process's platform in `home` if a notebook has opened it, since the cell that did so is running again."""
     worker, code = Worker.current, IMPORTED.get(home.root)
@@ -555,6 +539,7 @@ def _after_fork() -> None:
     worker, Worker.current, Worker._opening = Worker.current, None, threading.Lock()
     if worker is not None:
         Worker._inherited.append(worker)
+        TAKERS.clear()
         LocalConnection._is_served = LocalConnection._ask = None
         worker._roster.leave()
         if (record := read_record(worker.home)) is not None:
