@@ -156,11 +156,15 @@ def complete(bundle: Path, folder: Path, secret: Collection[Path] = ()) -> None:
         or origin.has_copy(NOTEBOOK_FILE)
     ):
         return
-    files = [
-        file
-        for file in files_of(folder, sent_to=copies_of(bundle.parent))
-        if not origin.has_copy(file) and file not in secret
-    ]
+    files = [file for file in files_of(folder) if not origin.has_copy(file) and file not in secret]
+    if not _Tree(folder).fit(
+        files
+    ):  # Large files that the application has not named are probably its users' uploads.
+        largest = max(files, key=lambda file: (folder / file).stat().st_size)
+        raise UsageError(
+            f"the files beside the code take more than {DEFAULT_LIMITS.bundle_bytes_max >> 20} MiB; the largest is {largest}, "
+            "which aip.embed(files=[…]) must name if agents need it"
+        )
     for file in without_secrets(folder, files):
         copy_into(bundle.parent, folder / file, bundle / file)
     make_readable(bundle)

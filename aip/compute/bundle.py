@@ -163,11 +163,9 @@ def temporary_copy(folder: Path) -> Iterator[Path]:
         yield copy
 
 
-def files_of(
-    folder: Path, limits: Limits = DEFAULT_LIMITS, ignore_file: str = IGNORE_FILE, *, sent_to: str = ""
-) -> list[Path]:
+def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS, ignore_file: str = IGNORE_FILE) -> list[Path]:
     """Return the sorted relative paths of a bundle's files. Raises `UsageError` if the bundle is too large."""
-    return _choose(folder, limits, ignore_file, is_whole=False, sent_to=sent_to).files
+    return _choose(folder, limits, ignore_file, is_whole=False).files
 
 
 def _choose(

@@ -92,8 +92,11 @@ def test_the_code_is_the_packages_the_imported_modules_and_the_named_files(tmp_p
     with pytest.raises(UsageError, match="32 MiB"):
         selection._replace(documents=["."]).files()
     os.truncate(tmp_path / "prompts/a.md", 40 << 20)
-    with pytest.raises(UsageError, match="more than 20,000 files or 32 MiB"):
-        selection.files()
+    with pytest.raises(
+        UsageError, match="more than 20,000 files or 32 MiB, and is sent whole to the database"
+    ):
+        selection.files(sent_to="the database")
+    assert Path("prompts/a.md") in selection.files()
 
 
 def test_uploads_logs_and_databases_neither_fail_a_start_nor_make_a_version(tmp_path, start, monkeypatch):
