@@ -18,11 +18,11 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait  # noqa: F401 - see the last line
 from contextlib import ExitStack, suppress
 from dataclasses import astuple
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.launch.embedded import HostType, drop_inherited, holding, import_platform
@@ -36,8 +36,12 @@ from ...base.system import database_health
 from ...compute.bundle import renewed
 from ...compute.imported_code import HeldCode, ImportedCode
 from ...errors import AIPError, PlatformUnavailable, Unavailable, UsageError
+from ...orchestration.parse import parse
 from ...storage import environment_name
 from ...storage.settings import DatabaseSettings, Home
+from ..deployment.plan_code import IMPORTED
+from ..deployment.plan_source import FILE, TAKERS, PlanMap, of_notebook
+from ..deployment.update_check import check_release, runs_of
 from ..green_threads import patching_library, refuse_embedding
 from ..local_connection import LocalConnection
 from ..worker_roster import (
@@ -52,7 +56,7 @@ from ..worker_roster import (
     mark_of,
     short_hash,
 )
-from .application import Application, PlanSource, imported
+from .application import Application, PlanSource, imported, saved
 from .frozen_holder import HolderWatch, holders_pulses
 from .release import imported_files
 from .release_check import ReleaseCheck
@@ -60,6 +64,8 @@ from .succession import Succession
 
 if TYPE_CHECKING:
     from aip.actors.database.attachment import Attachment
+
+    from ...agent import Agent
 
 LOOK_EVERY_S = 0.1  # How often a worker looks at the others during a takeover.
 # How often it looks while a platform serves it. A request that finds no platform makes it look at once.
@@ -106,7 +112,9 @@ class Worker:
         required: bool = True,
         files: Sequence[str] = (),
         database: DatabaseSettings | None = None,
+        later: PlanMap | None = None,
     ) -> None:
+        self._later = later
         self._database = database or DatabaseSettings()
         self._attachment: Attachment | None = None
         self._plan, self._host_type, self._is_required = plan, host_type, required
@@ -133,7 +141,7 @@ class Worker:
                     hint="call aip.embed once, and reach it elsewhere with aip.connect()",
                 )
             Worker.current, Home.embedded, LocalConnection._is_served = self, home, self._is_served
-            LocalConnection._ask = self._ask
+            LocalConnection._ask, TAKERS[home.root] = self._ask, self.take
             Home.embedded_database = self._database.completed()
         try:
             try:
@@ -184,7 +192,34 @@ class Worker:
             if self._attachment is not None:
                 self._attachment.close()
             self._opened.close()
+            TAKERS.clear()
             Worker.current = Home.embedded = LocalConnection._is_served = LocalConnection._ask = None
+
+    def take(self, classes: Mapping[str, type[Agent]], source: bytes, is_update: bool, force: bool) -> None:
+        """Start again as a new release, if a notebook has defined these classes or what they use since this one began.
+
+        `source` is the plan that names them, or empty. It replaces the application's own plan if it has that name.
+        The running release stays if the new one has mistakes or, without `force`, does not fit what is stored.
+        """
+        if not self._has_entered or not of_notebook(classes):
+            return
+        application, code = self._application, self._application.code
+        if not source or parse(source, FILE).name != application.name:
+            source = application.source
+        elif application.is_service and not is_update:
+            return  # The platform refuses a second submission of a service, which must then change nothing.
+        later = PlanMap(source, code.folder, {**code.classes, **classes})
+        before, now = code.notebook, saved(later.classes)
+        if before and now and (before.definitions, application.source) == (now.definitions, source):
+            return
+        with imported(self.home, self._plan, self._files, later) as fresh:
+            if not force:
+                spec = fresh.spec()
+                running = runs_of(self.home, spec, with_tasks=True)
+                check_release(self.home, spec, running, "the new definition is refused, since it")
+        self.close()
+        options: dict[str, Any] = {"files": self._files, "database": self._database, "later": later}
+        Worker.__init__(self, self.home, self._plan, self._host_type, **options)
 
     def _is_served(self, record: PlatformRecord | None) -> bool:
         """Return whether a request may go to this platform now. Raises `PlatformUnavailable` if waiting would not help."""
@@ -230,7 +265,7 @@ class Worker:
         self._attach()
         with ExitStack() as opened:
             try:
-                application = opened.enter_context(imported(self.home, self._plan, self._files))
+                application = opened.enter_context(imported(self.home, self._plan, self._files, self._later))
             except SystemExit as error:
                 if self._is_required:
                     raise
@@ -487,6 +522,13 @@ class Worker:
         self._served_by, self._succession.has_fallen_back = record.platform_id, False
 
 
+def close_for_notebook(home: Home) -> None:
+    """Close this process's platform in `home` if a notebook has opened it, since the cell that did so is running again."""
+    worker, code = Worker.current, IMPORTED.get(home.root)
+    if worker is not None and code is not None and code.notebook is not None:
+        worker.close()
+
+
 def _stamp(file: str) -> tuple[int, int] | None:
     with suppress(OSError):
         return (status := os.stat(file)).st_mtime_ns, status.st_size
@@ -497,6 +539,7 @@ def _after_fork() -> None:
     worker, Worker.current, Worker._opening = Worker.current, None, threading.Lock()
     if worker is not None:
         Worker._inherited.append(worker)
+        TAKERS.clear()
         LocalConnection._is_served = LocalConnection._ask = None
         worker._roster.leave()
         if (record := read_record(worker.home)) is not None:
