@@ -18,12 +18,12 @@ from aip.errors import AIPError, Denied, NotFound, UsageError, from_record
 from aip.messaging import failure_rows, views
 from aip.messaging.chat_log import Turn
 from aip.messaging.failures import group_of, is_chosen
-from aip.messaging.retries import WOKEN_MAX
 from aip.messaging.states import ENDED, FRESH, UNANSWERED, WAITING, Message, MessageProgress, State
 from aip.results.approvals import WaitPage
 from aip.results.messages import FailureRow, MessageView, Retried
 from aip.runtime.failure_selection import Selection, WorkSpan
 from aip.runtime.guard.waiting import WaitQuery, page
+from aip.runtime.outages import WOKEN_MAX
 from aip.runtime.waits import DIVERGED, UNFIT_STATE
 from aip.telemetry.metrics import Measure
 

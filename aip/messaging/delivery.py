@@ -20,6 +20,7 @@ from ..base.ids import levels_below, served_parts
 from ..errors import AIPError, Cancelled, DeadlineExceeded, PlatformUnavailable, to_record
 from ..runtime.backoff import asked_in
 from ..runtime.journal.records import Record
+from ..runtime.outages import WOKEN_MAX
 from ..runtime.stranded import announce
 from . import approvals, poison_messages, retries, timers, views
 from .admission import Admission, Ticket
@@ -159,7 +160,7 @@ class Delivery:
             return
         woken = 0
         for other in self._messages.stalled.longest(cause):
-            if (woken := woken + self.wake(other)) == retries.WOKEN_MAX:
+            if (woken := woken + self.wake(other)) == WOKEN_MAX:
                 return
 
     def wake(self, id: str, *, probes: bool = True) -> bool:

@@ -45,7 +45,6 @@ BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # Pauses of 1, 4, 16 and 60 s outl
 COSTLY_FAILURES_MAX = 12
 COSTLY_BACKOFF = Backoff(initial_s=1.0, factor=4.0, max_s=900.0)  # Twelve attempts span an hour and a half.
 STALL_BACKOFF = Backoff(initial_s=1.0, max_s=30.0)
-WOKEN_MAX = 4
 # During an outage, a retry normally checks first whether the outage is over. That check might wrongly keep failing, so after a
 # delay the work is rerun without it. These are the delays before the first such rerun, the second, and so on. With the original
 # run, that makes `FAILURES_MAX` runs.

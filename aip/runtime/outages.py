@@ -49,6 +49,7 @@ AGE_SHARE = 0.05
 STALL_PAUSE_S_MAX = 900.0  # About 800 attempts in seven days.
 CROWD_SPACING_S = 0.5
 CROWD_PAUSE_S_MAX = 3_600.0
+WOKEN_MAX = 4  # Work that succeeds after an outage has this much other work retried at once.
 
 OUTAGE = "outage"
 # A key in `Envelope.labels`. It makes a retry first check whether the outage is over (`turns/probe.py`).

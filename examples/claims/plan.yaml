@@ -9,7 +9,7 @@ models:
   # This is the script in run.py, with invented prices. `run.py --model` puts a real model here.
   reader: {base_url: "http://127.0.0.1:8765/v1", model: scripted, prices: {input: 1, output: 5}, max_output_tokens: 200}
 agents:
-  adjuster: {use: "agents:Adjuster", replicas: 4}
+  adjuster: {use: "agents:Adjuster"}
   triage: {use: "agents:Triage"}
   payer: {use: "agents:Payer"}
 tasks:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import aip
 from aip.cli.run import follow, screen
 from aip.cli.run.view import read
 from aip.documents.table import TableInvalid
+from aip.errors import to_record
 from aip.orchestration.views.run_view import view
 
 
@@ -124,3 +126,20 @@ def test_a_spreadsheet_is_settled_while_its_first_row_waits_for_an_approval(tmp_
         platform.decide_approval(row["id"])
         *_, ended = platform.watch(run)
     assert ended["outputs"] == {"paid": ["001 03 Apr Decimal('1234')", "002 25 Apr Decimal('7.50')"]}
+
+
+@pytest.mark.parametrize("asked_s", [None, 20])
+def test_the_rows_return_soon_after_an_outage_and_not_before_they_may(asked_s: float | None) -> None:
+    world, tried = table_world(1_000), dict[int, list[float]]()
+    back_s = world.now_s + 120
+
+    def bank(call: Any) -> Any:
+        tried.setdefault(call.unit, []).append(world.now_s)
+        return to_record(aip.Outage("bank", retry_after_s=asked_s)) if world.now_s < back_s else "paid"
+
+    while world.now_s < back_s + 30:
+        world.run_through(bank)
+        world.wait(0.5)
+    assert world.state == "succeeded"
+    assert sum(map(len, tried.values())) < 3_000
+    assert min(later - at for times in tried.values() for at, later in pairwise(times)) >= (asked_s or 0)

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 from ray_kit import CommandLine, local_node, until
+from test_ray_nodes import node_of
 
 from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.base.ids import node_of_cell
 from aip.client import connect
 from aip.storage.settings import Home
 
@@ -107,7 +107,7 @@ def test_each_claim_is_paid_once_although_a_node_dies_and_the_bank_is_away(two_n
                 "BEGIN IMMEDIATE"
             )  # The transfers that are under way stay so until the node is gone.
             time.sleep(2)
-            lost = node_of_cell(payer["cell"]).removeprefix("node-")
+            lost = node_of(platform, payer["address"]).removeprefix("node-")
             local_nodes.kill(platform.record, local_node(platform.record, lost))
             ledger.with_suffix(".closed").touch()
         back_s = time.monotonic() + BANK_AWAY_S
@@ -119,7 +119,7 @@ def test_each_claim_is_paid_once_although_a_node_dies_and_the_bank_is_away(two_n
         platform.result(run)
     assert sorted(transfers(ledger)) == sorted((id, "007", amount) for id, amount in cents.items())
     verdicts = CommandLine(platform.home).json("audit", "query", "--kind", "effect.resolved", "-n", 1_000)
-    assert {entry["detail"]["by"] for entry in verdicts} == {"verify:find_transfer"}
+    assert {entry["detail"]["by"] for entry in verdicts} == {"verify:Payer.find_transfer"}
     platform.export_items(run, tmp_path / "results.csv")
     rows = rows_of(tmp_path / "results.csv")
     assert len({row["result.transfer"] for row in rows}) == len(rows) == CLAIMS

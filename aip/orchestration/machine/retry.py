@@ -18,12 +18,15 @@ after that wait plus some jitter, so that the callers do not all return at once.
 requested wait.
 
 An outage of a named service (`runtime/outages.py`) uses up no attempts, unless the task forbids a retry of its error. The task
-waits as a stalled message does, for up to `OUTAGE_S_MAX`.
+waits as a stalled message does, for up to `OUTAGE_S_MAX`. Each unit that then succeeds wakes `WOKEN_MAX` others.
 """
 
 from __future__ import annotations
 
 import random
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterator
+from math import inf
 
 from ...errors import (
     AgentFailed,
@@ -40,8 +43,9 @@ from ...errors import (
     UserError,
 )
 from ...runtime.backoff import Backoff, asked_in, asked_pause_s
-from ...runtime.outages import service_away, stall_s
+from ...runtime.outages import WOKEN_MAX, service_away, stall_s
 from ..plan import Retry, TaskSpec
+from .run_tasks import TaskRun
 
 RETRY_AFTER_S_MAX = 86_400.0  # The longest rate limit windows of endpoints last one day.
 OUTAGE_S_MAX = 7 * 86_400.0
@@ -77,14 +81,21 @@ def again_at_s(
     return now_s + max(pause_s, asked_pause_s(asked_s, rng) if asked_s else 0.0)
 
 
+type Unit = tuple[TaskRun, int]
+
+
 class Outages:
     """The outages that a run's tasks are waiting out. This is not journaled, so a restart makes an outage young again."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._spans: dict[
-            str, tuple[float, float]
-        ] = {}  # By service: its first error, and the latest retry that is due.
+        # For each service, this has the time of its first error, and that of the latest retry that is due.
+        self._spans: dict[str, tuple[float, float]] = {}
+        self._service_of: dict[Unit, str] = {}
+        # For each service, this has the waiting units, oldest first, with the times of their earliest and their planned retry.
+        self._stalled = defaultdict[str, OrderedDict[Unit, tuple[float, float]]](OrderedDict)
+        # For each unit that was woken before its earliest time, this has that time, by the unit and its planned time.
+        self._early: dict[tuple[TaskRun, int, float], float] = {}
 
     def again_at_s(self, spec: TaskSpec, error: ErrorRecord, now_s: float, crowd: int) -> float | None:
         """Return when to try a task again if it waits out `error`, and otherwise None. `crowd` counts the run's delayed work."""
@@ -102,3 +113,31 @@ class Outages:
         again_s = now_s + Backoff(pause_s, max_s=pause_s).pause_after_s(1, asked_in(error.details), self._rng)
         self._spans[service] = since_s, max(due_s, again_s)
         return again_s
+
+    def stall(self, unit: Unit, error: ErrorRecord, now_s: float, crowd: int) -> float | None:
+        """Return `again_at_s` for a unit, and remember the unit for `woken_by`."""
+        if again_s := self.again_at_s(unit[0].spec, error, now_s, crowd):
+            service = self._service_of[unit] = service_away(error)
+            self._stalled[service].pop(unit, None)
+            self._stalled[service][unit] = now_s + asked_in(error.details), again_s
+        return again_s
+
+    def woken_by(self, succeeded: Unit, now_s: float) -> Iterator[tuple[TaskRun, int, float]]:
+        """Yield the units to retry early with their new times, since one that waited for the same service has succeeded."""
+        stalled, count = self._stalled.get(self._service_of.pop(succeeded, "")), 0
+        while stalled and count < WOKEN_MAX:
+            (task, unit), (earliest_s, again_s) = stalled.popitem(last=False)
+            if _planned_s(task, unit) == again_s and not task.state.terminal:
+                count += 1
+                if earliest_s > now_s:
+                    self._early[task, unit, again_s] = earliest_s
+                yield task, unit, earliest_s
+
+    def is_due(self, task: TaskRun, unit: int, now_s: float) -> bool:
+        """Return whether a delayed unit may start again."""
+        planned_s = _planned_s(task, unit)
+        return self._early.get((task, unit, planned_s), planned_s) <= now_s
+
+
+def _planned_s(task: TaskRun, unit: int) -> float:
+    return inf if task.units is None else task.units.delays.get(unit, inf)

@@ -83,7 +83,6 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
-from math import inf
 from typing import Any
 
 import msgspec
@@ -421,6 +420,8 @@ class RunMachine:
             spent[CREDITS] = attempt.price  # Charge the auction's price, whatever the winner reports.
         self._step.emit(ev.AttemptSucceeded(self._step.now_s, report.lease, value, spent, attempt.found))
         self._step.changed.append(attempt.task)
+        for woken in self._outages.woken_by((attempt.task, attempt.unit), self._step.now_s):
+            self._step.delay(*woken)
 
     def _on_failed(self, report: msg.Failed) -> None:
         if (attempt := self._attempt_of(report)) is None:
@@ -525,8 +526,8 @@ class RunMachine:
                 )
                 text = f"waits for the lift of a kill order: {error.message}"[:PROGRESS_CHARS_MAX]
                 self.progress[task.name] = msg.AttemptProgress(attempt.id, attempt.lease, text)
-            elif again := self._outages.again_at_s(
-                task.spec, error, self._step.now_s, self.run.delayed_count
+            elif again := self._outages.stall(
+                (task, attempt.unit), error, self._step.now_s, self.run.delayed_count
             ):
                 counted, text = False, f"waits: {error.message}"[:PROGRESS_CHARS_MAX]
                 self.progress[task.name] = msg.AttemptProgress(attempt.id, attempt.lease, text)
@@ -655,8 +656,7 @@ class RunMachine:
         """Handle an alarm of an unfinished task: the retry of its item `unit`, a gate's expiry, or a task or vote deadline."""
         now_s, gate = self._step.now_s, task.gate
         if unit != NO_UNIT:
-            is_due = task.units is not None and task.units.delays.get(unit, inf) <= now_s
-            if is_due and not awaits_approval(self.run, task, unit):
+            if self._outages.is_due(task, unit, now_s) and not awaits_approval(self.run, task, unit):
                 self._step.delay(task, unit, now_s)
         elif gate is not None:
             assert task.spec.gate is not None
