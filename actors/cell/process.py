@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from aip.agent.resources import RESOURCES_CLOSED_WITHIN_S, close_loop_resources, close_process_resources
 from aip.base.ids import node_of_cell, plain_type, project_of_pool
@@ -412,7 +412,7 @@ class CellProcess(Process):
         return [self._describe(agent) for agent in islice(agents, limit)]
 
     def _describe(self, agent: Activation) -> AgentView:
-        turns = [describe(turn, self.clock()) for turn in islice(agent.turns, TURNS_LISTED_MAX)]
+        turns = [describe(cast("Any", turn), self.clock()) for turn in islice(agent.turns, TURNS_LISTED_MAX)]
         return {**agent.describe(self.name), "turns": turns}
 
     @handles(CellClient.agent)

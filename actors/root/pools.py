@@ -350,9 +350,9 @@ class Pools:
         nodes = {name: node for name, node in staying.items() if not self.cluster.is_avoided(name)}
         # Leave a pool's only cell to Ray, which packs cells tightly so that nodes can become empty, but avoids no node.
         is_left_to_ray = len(nodes) == len(staying) and (len(nodes) < 2 or len(pool.serving()) < 2)
-        if is_left_to_ray or pool.spec.at_control or not (node := self.spreading.choose(pool, cell, nodes)):
+        if is_left_to_ray or pool.spec.at_control or not (name := self.spreading.choose(pool, cell, nodes)):
             return {}
-        return on_node(nodes[node]["NodeID"], soft=True, _spill_on_unavailable=True)
+        return on_node(nodes[name]["NodeID"], soft=True, _spill_on_unavailable=True)
 
     def _with_room(self, pool: Pool, needs: Mapping[str, float]) -> Nodes:
         """Return the nodes that have these resources free, without the avoided ones if others remain."""

@@ -711,7 +711,9 @@ class ActiveRun:
         if verb == "retry":
             if (order := self.kill_order()) is not None:  # The order would end the run again at once.
                 killed = refusal(order)
-                raise Killed(f"nothing is retried until the kill order is lifted: {killed.message}", **killed.details)
+                raise Killed(
+                    f"nothing is retried until the kill order is lifted: {killed.message}", **killed.details
+                )
             await self._family.warn_of_skipped_effect()
         has_messages = (
             verb == "cancel"
@@ -778,7 +780,13 @@ class ActiveRun:
         if verb == "retry":  # A run that had ended has not taken its sums yet.
             self._follow_restore()
         # Leave out `answer`: it may be personal, and the audit log is permanent.
-        details = {"reason": reason, "budget": budget, "task": task, "all": all, "fresh": fresh}
+        details: dict[str, Any] = {
+            "reason": reason,
+            "budget": budget,
+            "task": task,
+            "all": all,
+            "fresh": fresh,
+        }
         details |= {
             "items": len(items),
             "keep": keep,

@@ -116,14 +116,16 @@ class ShardDoubts:
         if len(table):
             self._wanted.set()
 
-    def begun(self, record: EffectRecord, agent: str, key: str, is_idempotent: bool) -> EffectRecord:
+    def begun(
+        self, record: EffectRecord, agent: str, key: str, is_idempotent: bool, retried_by: str
+    ) -> EffectRecord:
         """Note the calling process's intent for the effect `key` of `agent`, and return its record for the journal."""
         self.recorded(record, key)
         # No action precedes its audit entry. So an idempotent effect without one needs no person.
         if (peer := PEER.get()) is None or is_idempotent or key.startswith("aip.requester:"):
             return record
         intent = self._intents[record.agent, record.key] = OpenIntent(
-            str(peer), agent, key, self._process.clock()
+            str(peer), agent, key, self._process.clock(), retried_by
         )
         return replace(record, intent=intent)
 
@@ -452,6 +454,7 @@ class ShardDoubts:
         if status != "begun" or not is_latest or table.doubt_of(agent, key):
             return
         fields: dict[str, Any] = {"run": run_of(agent), "asked": effect_table.opened(stored).request}
+        fields |= {"work": intent.retried_by, "is_retried": bool(intent.retried_by)}
         if BUSINESS in key:
             claim = project_of(agent), business_parts(key)[0]
             fields["person"] = table.business.details(*claim, table.business.get(*claim)).person

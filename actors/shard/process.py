@@ -320,14 +320,17 @@ class CheckpointShard(Process):
             if answer_bytes > ANSWER_BYTES_MAX:
                 break  # The response is full. The caller resends the requests that were not answered.
             self._keep_before(agent, key, pending)
+            asked = msgspec.structs.replace(request, retried_by="") if request.retried_by else request
             try:
-                grant, record = self._table.decide_begin(agent, incarnation, key, idempotent, cell, request)
+                grant, record = self._table.decide_begin(agent, incarnation, key, idempotent, cell, asked)
                 _only(agent, self._table.holder(agent), EffectsClient.process)
             except AIPError as error:
                 answers.append((None, to_record(error)))
                 continue
             if record is not None:
-                pending[record.agent, record.key] = self._doubts.begun(record, agent, key, idempotent)
+                pending[record.agent, record.key] = self._doubts.begun(
+                    record, agent, key, idempotent, request.retried_by
+                )
             answers.append((grant, None))
             answer_bytes += len(grant.result or b"")
         self._keep(*pending.values())

@@ -36,6 +36,7 @@ from ..governance.audit.feed import FLUSH_EVERY_S
 from ..governance.audit.segments import entries, lines, log_path
 from ..governance.projects import ProjectStore
 from ..governance.projects.names import names_file
+from ..governance.projects.project import check_member
 from ..memory.persons import Mentions, Person
 from ..memory.store import folders
 from ..orchestration.artifact import ArtifactStore
@@ -53,6 +54,7 @@ from .conversations import erase_under, spellings_of
 from .mentions import OF_WORK, Mentioned, in_audit_log, places
 from .namesakes import known_people, namesakes_of
 from .receipts import TABLE, Receipts
+from .users import UserId, person_of
 
 if TYPE_CHECKING:
     from ..results.platform import ErasureReport, KeptData
@@ -78,6 +80,17 @@ _WHY_KEPT = {
 def erase_folders(home: Home, person: str) -> int:
     """Delete a person's folder from each store that needs no other erasure step. Return how many folders were deleted."""
     return sum(remove_person(home, store, person) for store in stores.ALL if store.erasure.step == "folder")
+
+
+def person_to_erase(id: UserId, app: str | None) -> str:
+    """Return the whole name of the person whom `Platform.erase` is given. Raises `UsageError`."""
+    # An application's id without its `app` would name nobody, and the erasure would look complete.
+    if app is None and not str(id).startswith("user:"):
+        raise UsageError(
+            f"nothing was erased: {id!r:.80} is not the whole name of a person",
+            hint='pass `app` as for `as_user`, or write "user:NAME"',
+        )
+    return check_member(str(id)) if app is None else person_of(id, app)
 
 
 class Erasure:

@@ -381,18 +381,10 @@ class Platform(LocalConnection, PlatformAPI):
         Raises:
             Denied: A namesake would lose data. Nothing was erased.
         """
-        from ..governance.projects.project import check_member
-        from .erasure import Erasure
+        from .erasure import Erasure, person_to_erase
         from .namesakes import refusal
-        from .users import person_of
 
-        # An application's id without its `app` would name nobody, and the erasure would look complete.
-        if app is None and not str(id).startswith("user:"):
-            raise UsageError(
-                f"nothing was erased: {id!r:.80} is not the whole name of a person",
-                hint='pass `app` as for `as_user`, or write "user:NAME"',
-            )
-        person = check_member(str(id)) if app is None else person_of(id, app)
+        person = person_to_erase(id, app)
         self._across_takeover(lambda: self.get(self.orchestrator.status()))
         erasure = Erasure(self, person, whoami(), states)
         if erasure.namesakes and not (namesakes or dry_run):
@@ -444,7 +436,9 @@ class Platform(LocalConnection, PlatformAPI):
 
     # Runs -----------------------------------------------------------------------------------------------------------
 
-    def _spec_of(self, plan: Path | Json, inputs: Json | None, by: str = "", **more: Any) -> RunSpec:
+    def _spec_of(
+        self, plan: Path | Mapping[str, Any], inputs: Json | None, by: str = "", **more: Any
+    ) -> RunSpec:
         from .deployment.plan_source import spec_of
         from .http_values import carried
 

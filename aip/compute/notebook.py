@@ -33,7 +33,7 @@ from contextlib import suppress
 from importlib import import_module
 from importlib.util import MAGIC_NUMBER
 from types import FunctionType, GenericAlias, ModuleType
-from typing import Any, NamedTuple, NewType, TypeAliasType, TypeVar
+from typing import Any, NamedTuple, NewType, TypeAliasType, TypeVar, cast
 
 import cloudpickle
 import msgspec
@@ -273,7 +273,10 @@ class _Pickler(pickle._Pickler):
         elif kind is NewType and obj.__module__ == MAIN:
             return kind, (obj.__name__, obj.__supertype__)
         elif kind is TypeAliasType and obj.__module__ == MAIN:
-            return functools.partial(kind, type_params=obj.__type_params__), (obj.__name__, obj.__value__)
+            return functools.partial(cast("Any", kind), type_params=obj.__type_params__), (
+                obj.__name__,
+                obj.__value__,
+            )
         return NotImplemented
 
     def _function(self, function: FunctionType, make: Any, arguments: Any, state: Any, *more: Any) -> Any:

@@ -89,6 +89,7 @@ class TurnEvent(TypedDict, total=False):
     started_work: bool
     unprompted: bool
     notice: str
+    carried_out: list[str]
     repeated: list[str]  # The tools with side effects that were called again when the answer was regenerated.
 
 
@@ -96,9 +97,8 @@ class TurnView(TurnOutcome):
     conversation: str
     prompt: str
     at_s: float
-    changed_at_s: (
-        float  # The time of the last change of `state`. It is `at_s` once the turn's message is deleted.
-    )
+    # The time of the last change of `state`. It is `at_s` once the turn's message is deleted.
+    changed_at_s: float
     text: str
     events: list[TurnEvent]
     decisions: list[dict[str, Any]]

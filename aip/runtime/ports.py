@@ -115,6 +115,9 @@ class EffectRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     owner: str = ""  # The `owner_digest` of the person, by which an erasure finds the result.
     # Whether a person's own agent asks under a key that all people's agents share. No other person's record answers it.
     is_personal: bool = False
+    retried_by: str = (
+        ""  # In an intent, this is the work whose next attempt would look the effect up without a person.
+    )
 
 
 ANY_REQUEST = EffectRequest()

@@ -227,7 +227,7 @@ def test_all_effects_of_a_killed_cell_are_listed_before_their_message_is_retried
         f"pay:{when}-{number}" for when in ("early", "late") for number in range(15)
     )
     running.cancel_message(message)
-    for row in until(lambda: len(left := running.approvals(kinds=["doubt"], agent="till")) == 45 and left):
+    for row in until(lambda: len(left := running.approvals(kinds=["doubt"], agent="till")) == 75 and left):
         running.resolve_effect(
             row["id"], False
-        )  # The idempotent ones that have acted ask too, now that no retry follows.
+        )  # The verified ones, and the idempotent ones that have acted, ask too, now that no retry follows.

@@ -275,7 +275,7 @@ class RehearsalPlayer(Player):
             if policy.rules.applies(envelope) and policy.rules.judge(
                 envelope, callee._replace(recall=recall)
             ):
-                policy.rules.label(envelope)
+                policy.rules.label(envelope, envelope.capability)
             if needs:
                 request = waits.ApprovalWait(run="", digest="", question="", approvers=(), rule=needs[0][1])
                 return refusal or waits.approval_needed(request, "a rule demands an approval"), recall

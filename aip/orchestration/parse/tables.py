@@ -99,7 +99,9 @@ def with_tables(
 
 
 def _default_file(spec: InputSpec, folder: Path | None) -> Path:
-    if folder is None or not (path := (folder / spec.default).resolve()).is_relative_to(folder.resolve()):
+    if folder is None or not (path := (folder / str(spec.default)).resolve()).is_relative_to(
+        folder.resolve()
+    ):
         raise TableInvalid(
             f"the default of input {spec.name} cannot be read here",
             hint="give the rows; a default is a file in the folder of the plan that is submitted",

@@ -65,7 +65,7 @@ def view(log: Log, *, whole: bool = False) -> TranscriptView:
         _check_whole(log, transcript)
     outcome, first = transcript.outcome, next(iter(transcript.attempts), None)
     granted = Grants.in_labels(log.work.labels)
-    return {
+    return {  # type: ignore[typeddict-item]  # mypy does not see that the summary lacks the optional keys.
         "version": VERSION,
         **summary(log, transcript),
         "rating": "",

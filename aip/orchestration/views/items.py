@@ -214,7 +214,9 @@ class RunItems:
             items.counts[kind] += 1
         for _, untested in items.filters.values():
             untested |= changed
-        fits, untested = items.filters.pop(wanted, None) or (bytearray(items.count), set(range(items.count)))
+        if wanted not in items.filters:
+            items.filters[wanted] = bytearray(items.count), set(range(items.count))
+        fits, untested = items.filters.pop(wanted)
         words = wanted.search.casefold().split()
         for item in untested:
             fits[item] = wanted.admits(*items.kinds[item]) and (
@@ -233,11 +235,10 @@ class RunItems:
     def _values(self, task: TaskRun, item: int) -> tuple[Any, Any, str]:
         """Return the item and its result as JSON, and the reason if one of them cannot be read."""
         values, unavailable = list[Any]([None, None]), ""
-        for place, read in enumerate(
-            (lambda: self._scopes.items(task)[item], lambda: self._result(task, item))
-        ):
+        for place in range(len(values)):
             try:
-                values[place] = codec.as_json(codec.unmarked(read()))
+                value = self._result(task, item) if place else self._scopes.items(task)[item]
+                values[place] = codec.as_json(codec.unmarked(value))
             except AIPError as error:
                 unavailable = error.message
         return values[0], values[1], unavailable

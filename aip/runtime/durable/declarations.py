@@ -99,9 +99,8 @@ def guard_attributes(kind: Any, is_durable_code: Callable[[object], bool]) -> No
 def unguarded(attributes: dict[str, Any]) -> dict[str, Any]:
     """Return a class's attributes as they were before `guard_attributes`."""
     patched = (*_PATCHED, _MARKED) if _MARKED in attributes else ()
-    return {name: value for name, value in attributes.items() if name not in patched} | attributes.get(
-        _MARKED, {}
-    )
+    kept = {name: value for name, value in attributes.items() if name not in patched}
+    return {**kept, **attributes.get(_MARKED, {})}
 
 
 def checkpoint_refusal() -> UsageError:

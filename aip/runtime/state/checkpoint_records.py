@@ -52,6 +52,7 @@ class OpenIntent(msgspec.Struct, frozen=True, array_like=True):
     agent: str
     key: str
     at_s: float
+    retried_by: str = ""  # As in `EffectRequest`.
 
 
 class EffectRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):

@@ -255,10 +255,12 @@ class OwnEffect:
         where = turn.agent, turn.activation.incarnation, self._key
         if not begins:
             return effect_table.read(await turn.unless_fenced(ledger.find_effect(*where)))
-        until_s = turn.cell.clock() + min(ELSEWHERE_S_MAX, turn.remaining_s() / 2)
+        until_s, request = turn.cell.clock() + min(ELSEWHERE_S_MAX, turn.remaining_s() / 2), self._request
+        if self.is_verified:
+            request = msgspec.structs.replace(request, retried_by=self._retried_by())
         for tries in itertools.count(1):
             grant = await turn.unless_fenced(
-                ledger.begin_effect(*where, self._name, self._idempotent, self._request)
+                ledger.begin_effect(*where, self._name, self._idempotent, request)
             )
             if not grant.is_elsewhere or turn.cell.clock() >= until_s:
                 break

@@ -4,7 +4,7 @@ import hashlib
 import uuid
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Annotated
+from typing import Annotated, Any
 
 from fastapi import Depends
 from sqlalchemy import DateTime, ForeignKey, Text, create_engine, orm, select
@@ -65,7 +65,7 @@ class Receipt(Base):
     created_at: Mapped[datetime] = mapped_column(DateTime(timezone=True))
 
 
-def order_facts(request: dict) -> dict[str, str] | None:
+def order_facts(request: dict[str, Any]) -> dict[str, str] | None:
     """Describe the order of a refund, for the member of staff who decides on it."""
     if request["capability"] != "refund" or not request["arguments"]:
         return None

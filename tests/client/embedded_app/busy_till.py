@@ -34,11 +34,15 @@ class Till(aip.Agent):
         if Path(mark).exists():  # A retry waits, so that only the loss itself can have the effects listed.
             await asyncio.Event().wait()
         Path(mark).touch()
-        OwnEffect._announce, count = slow_announce, len(stuck) + 4 * EACH
+        OwnEffect._announce, count = slow_announce, len(stuck) + 6 * EACH
         effects = asyncio.gather(
             *(
-                ctx.effect(name, hang, key, key=key, idempotent=name == "sync")
-                for name in ("pay", "sync")
+                ctx.effect(name, hang, key, key=key, **options)
+                for name, options in {
+                    "pay": {},
+                    "sync": {"idempotent": True},
+                    "wire": {"verify": lambda _: None},
+                }.items()
                 for key in (f"{when}-{number}" for when in ("early", "late") for number in range(EACH))
             )
         )
