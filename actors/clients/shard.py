@@ -172,7 +172,9 @@ class ShardClient(Client):
         """Durably delete the agents of an ended service, and return how many had a state. Raises `NotFound` and `UsageError`."""
 
     @at_most_once
-    async def clear_label(self, project: str, address: str, label: str, by: str, reason: str) -> bool:
+    async def clear_label(
+        self, project: str, address: str, label: str, by: str, reason: str, dry_run: bool
+    ) -> bool:
         """Take a data label from an agent or a service, and return whether it had it. Raises `NotFound` and `UsageError`."""
 
     @at_most_once

@@ -28,7 +28,9 @@ class ClearedLabels:
         self._shard, self._members = shard, members
 
     @handles(ShardClient.clear_label)
-    async def _clear_label(self, project: str, address: str, label: str, by: str, reason: str) -> bool:
+    async def _clear_label(
+        self, project: str, address: str, label: str, by: str, reason: str, dry_run: bool
+    ) -> bool:
         only_clients("clear a data label")
         if len(reason) > REASON_CHARS_MAX:
             raise UsageError(f"the reason has {len(reason)} characters, and the limit is {REASON_CHARS_MAX}")
@@ -40,7 +42,8 @@ class ClearedLabels:
                 subject, sessions = _of_agent(AddressBook(members), address, known, store, label)
             else:
                 subject, sessions = address, _of_service(_run_of(members, project, address), known)
-            if labelled := [session for session in sessions if label in store.seen(session)]:
+            labelled = [session for session in sessions if label in store.seen(session)]
+            if labelled and not dry_run:
                 detail = {"label": label, "by": by, "reason": reason} | (
                     {"tenant": project} if project else {}
                 )

@@ -384,19 +384,21 @@ def choose(session: Session, address: str, keep: str, project: str) -> None:
 @click.argument("address", metavar="ADDRESS|SERVICE")
 @click.argument("label", default="untrusted")
 @click.option("--reason", default="", metavar="TEXT", help="Why its state is harmless, for the audit log.")
+@click.option("--dry-run", is_flag=True, help="Only say whether it has the label.")
 @click.option("--yes", is_flag=True, help="Do not ask first.")
-def clear_label(session: Session, address: str, label: str, reason: str, yes: bool) -> None:
+def clear_label(session: Session, address: str, label: str, reason: str, dry_run: bool, yes: bool) -> None:
     """Take a data label from an agent, so that its callers no longer inherit it. LABEL is `untrusted` by default.
 
     The agent's state stays as it is, so check that first. Approvals that wait already stay. The audit log records this.
     """
     from .audit.retention import confirm
 
-    confirm(session, yes, f"Treat all that {address} has stored as no longer {label}?")
     with session.platform() as platform:
-        is_cleared = platform.clear_label(address, label, reason=reason)
-    outcome = "no longer has" if is_cleared else "did not have"
-    value = {"address": address, "label": label, "cleared": is_cleared}
+        if (has_label := platform.clear_label(address, label, dry_run=True)) and not dry_run:
+            confirm(session, yes, f"Treat all that {address} has stored as no longer {label}?")
+            platform.clear_label(address, label, reason=reason)
+    outcome = "does not have" if not has_label else "has" if dry_run else "no longer has"
+    value = {"address": address, "label": label, "had_label": has_label, "dry_run": dry_run}
     show_value(session, value, lambda: session.say(text.line(f"{address} {outcome} the label {label}")))
 
 

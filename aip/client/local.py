@@ -773,11 +773,7 @@ class Platform(LocalConnection, PlatformAPI):
             purpose: A text that appears in both projects' account statements.
             id: An idempotency key. Pass the same `id` in a retry, so that the payment is made only once.
         """
-
-        async def pay() -> Receipt:
-            return await self.bank.pay(source, target, usd_micro, by=whoami(), purpose=purpose, id=id)
-
-        return self.get(pay())
+        return self.get(self.bank.pay(source, target, usd_micro, by=whoami(), purpose=purpose, id=id))
 
     # Deployment -----------------------------------------------------------------------------------------------------
 

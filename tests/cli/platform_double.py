@@ -310,7 +310,9 @@ class Double:
     def roll_back_update(self, id: str) -> Json:
         raise not_stranded(id)
 
-    def clear_label(self, address: str, label: str = "untrusted", *, reason: str = "") -> bool:
+    def clear_label(
+        self, address: str, label: str = "untrusted", *, reason: str = "", dry_run: bool = False
+    ) -> bool:
         raise NotFound(f"no service {address!r} is running")
 
     def forget_service(self, service: str, *, project: str = "", dry_run: bool = False) -> int:

@@ -60,6 +60,10 @@ def test_a_cleared_agent_passes_no_label_on_until_it_gets_it_again(keeps):
             assert "came from the agent claim)" in question(app, f"hook{round}", keeps=keeps)
             assert "came from the state of the agent fraud)" in question(app, f"clean{round}")
             assert typed(app, "agents", "clear-label", "office.fraud/any").exit_code == 2
+            assert (
+                "any has the label"
+                in typed(app, "agents", "clear-label", "office.fraud/any", "--dry-run").output
+            )
             cleared = typed(
                 app, "agents", "clear-label", "office.fraud/any", "--yes", "--reason", "a counter"
             )

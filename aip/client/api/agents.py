@@ -71,7 +71,9 @@ class AgentOperations:
         return await self.blocking(lambda: self.platform._monitor.agent(address))
 
     @operation("POST /labels/clear", Right("agents", "admin"), under="cleared")
-    async def clear_label(self: Session, address: str, label: str = "untrusted", *, reason: str = "") -> bool:
+    async def clear_label(
+        self: Session, address: str, label: str = "untrusted", *, reason: str = "", dry_run: bool = False
+    ) -> bool:
         """Take a data label from an agent whose state you have checked, and return whether it had the label.
 
         The audit log records that first. Approvals that wait already stay. Through a gateway,
@@ -81,11 +83,12 @@ class AgentOperations:
             address: The agent, such as `office.fraud/any`, or the name of a service that has the label as a whole.
             label: The data label.
             reason: Why the agent's state is harmless, for the audit log.
+            dry_run: Only say whether it has the label.
         """
         if "/" in address:
             address = await self.blocking(self.platform._full, await self.visible(address))
         return await self.get(
-            self.clients.shard.clear_label(self.tenant, address, label, self.person, reason)
+            self.clients.shard.clear_label(self.tenant, address, label, self.person, reason, dry_run)
         )
 
     @operation("GET /agents/{type}/{key}/card", VIEW_AGENTS, wire=ADDRESS)
