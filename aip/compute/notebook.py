@@ -38,7 +38,6 @@ from typing import Any, NamedTuple, NewType, TypeAliasType, TypeVar, cast
 import cloudpickle
 import msgspec
 import pydantic
-from pydantic._internal._decorators import Decorator
 from pydantic.dataclasses import rebuild_dataclass
 
 from ..agent.contract import Capability
@@ -254,8 +253,10 @@ class _Pickler(pickle._Pickler):
         if kind is Capability:  # The fields from `_takes` on are filled by the first call.
             names = [field.name for field in dataclasses.fields(obj)]
             return kind, tuple(getattr(obj, name) for name in names[: names.index("_takes")])
-        if kind is Decorator:  # Its `cls_ref` ends with an address, and serves only pydantic's errors.
-            return kind, (obj.cls_ref.partition(":")[0], obj.cls_var_name, obj.func, obj.shim, obj.info)
+        if kind.__module__.startswith("pydantic.") and "cls_ref" in getattr(kind, "__dataclass_fields__", ()):
+            # A validator's `cls_ref` ends with an address, and serves only pydantic's errors.
+            stable = dataclasses.replace(obj, cls_ref=obj.cls_ref.partition(":")[0])
+            return kind, tuple(getattr(stable, field.name) for field in dataclasses.fields(kind))
         if kind is functools._lru_cache_wrapper and obj.__module__ == MAIN:
             return _cached, (obj.__wrapped__, obj.cache_parameters())
         return self._of_typing(obj)

@@ -20,7 +20,7 @@ _CODES = {
     "event": "timeout",
     "expression": "failed invalid",
     "gate": "denied limit",
-    "input": "declined needed",
+    "input": "declined needed table_invalid",
     "journal": "disk_full failed held",
     "llm": "bad_arguments budget_spent failed looped steps_exhausted",
     "market": "no_bids",

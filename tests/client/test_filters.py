@@ -26,6 +26,10 @@ from aip.messaging import causes
 
 FILTERS = {"state", "states", "kind", "kinds", "rating", "cause"}
 ERASE = "erase"  # Its `states` are agents' addresses, and no filter.
+OTHERS = {
+    (ERASE,),
+    ("retry",),
+}  # The second needs a task with items, and then selects as `aip run items` does.
 # Each list of states or kinds has one of these, and no other part of an error has.
 KNOWN = ("outage", "failed", "abandoned", "good", "effect", "tools", "before", "24h", "true", "csv", "answer")
 UNKNOWN = ["nonsense", "FAILED"]
@@ -68,6 +72,7 @@ async def test_each_method_of_each_client_refuses_it(shop, home, web, unknown):
     staff = shop.as_user(7, app="sieve", role="approver")
     needed = {"rehearse": [home.parent / "app" / "plan.yaml"], "upgrade": [home.parent / "app"]}
     needed |= {"decide_inbox": ["deny"], "redo_messages": ["amount"]}
+    needed |= {"items": [run := shop.runs()[0]["run"]], "export_items": [run, home.parent / "items.csv"]}
     assert len(list(filters_of(shop))) >= 7
     async with aip.AsyncPlatform(home) as awaited:
         for client in shop, remote, staff, awaited:
@@ -108,10 +113,11 @@ def test_each_command_refuses_it(shop, home, unknown):
     for words, command in commands(command_line):
         for option in command.params:
             # Click refuses a value that is not among an option's choices.
-            if option.name in FILTERS and words != (ERASE,) and not isinstance(option.type, click.Choice):
+            if option.name in FILTERS and words not in OTHERS and not isinstance(option.type, click.Choice):
                 needed = ["--out", str(home.parent / "export.jsonl")] if words == ("audit", "export") else []
                 needed += ["--not-happened"] * (words == ("inbox", "resolve"))
                 needed += ["--from", "amount"] * (words == ("messages", "redo"))
+                needed += ["last"] * (words in {("run", "items"), ("run", "export")})
                 done, tried = typed(home, *words, *needed, option.opts[0], unknown), tried + 1
                 assert done.exit_code == 2, (words, done.output)
                 assert names_the_known_ones(done.stderr), (words, done.output)

@@ -42,6 +42,7 @@ USERS = {
     "postgres": ("aip/consensus/postgres/database.py", "aip/base/formats/postgres_url.py"),
     "pydantic-ai": ("aip/adapters/pydantic_ai",),
     "releases": ("aip/client/deployment/releases/", "aip/cli/release.py"),
+    "tables": ("aip/base/formats/table_writers.py", "aip/documents/table.py"),
     "tee": ("aip/compute/attestation/tdx.py",),
     "testing": ("aip/testing/applications.py",),
     "vertex": ("aip/models/cloud.py",),

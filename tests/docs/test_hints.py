@@ -5,7 +5,8 @@ from hints import faults, texts
 
 # These names belong to something else than AIP's files and command line.
 OF_OTHER_PROGRAMS = """
---data-binary --generate --pool --shm-size --target --v0-v1 aip_transaction check_embedding_ctx_length ctx.tool_call_approved
+--data-binary --generate --pool --remove-destination --resources --shm-size --target --v0-v1 aip_transaction
+check_embedding_ctx_length ctx.tool_call_approved
 deps_type email_verified image_url json_schema max_total_tokens on_approval validate_by_name xms_edov
 """
 EXAMPLES = "current_user_id my_agents order_id send_email"

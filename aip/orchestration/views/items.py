@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...errors import AIPError, BudgetExceeded, ErrorRecord, UsageError
+from ...messaging.causes import is_known
 from ...results.runs import ItemPage, ItemRow
 from ...runtime import codec
 from ...runtime.journal.log import journal_files
@@ -102,6 +103,7 @@ class RunItems:
             )
         with self._lock:
             self._follow()
+            self._check_cause(wanted.cause)
             task = self._task(name)
             items = _Items(0) if task.units is None else self._tasks[task.name]
             fits = self._fitting(task, items, wanted)
@@ -125,6 +127,15 @@ class RunItems:
                 "states": {state: states[state] for state in STATES if states[state]},
                 "causes": {cause: count for cause, count in causes.most_common() if cause},
             }
+
+    def _check_cause(self, cause: str) -> None:
+        """Refuse a misspelt cause. A code of the application's own counts if an item has had it."""
+        codes = (code for items in self._tasks.values() for code, _ in items.errors.values())
+        if not is_known(cause) and not any(f"{code}.".startswith(f"{cause}.") for code in codes):
+            raise UsageError(
+                f"no item has failed with the cause {cause!r:.60}, and AIP has no error with that code",
+                hint="`aip run items` lists the causes, such as model.rate_limited or agent.failed",
+            )
 
     def _task(self, name: str) -> TaskRun:
         run = self._run
