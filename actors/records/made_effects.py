@@ -215,7 +215,9 @@ def _children(
 def _keys(home: Home, run: Run, task: TaskRun, unit: int) -> list[str]:
     """Return the idempotency keys that a task's item has had, oldest first."""
     if task.spec.idempotency_key is None:
-        return [default_key(run.id, task.name, unit, number + 1) for number in range(task.generation)]
+        return [
+            default_key(run.id, task.name, unit, number + 1) for number in range(task.generation_of(unit))
+        ]
     scopes, times = Scopes(run, loader(home.artifacts), DEFAULT_LIMITS), run.times_undone.get(task.name, 0)
     with suppress(AIPError):  # A task whose key cannot be evaluated has not started.
         latest = scopes.idempotency_key(task, unit, scopes.unit(task, unit, 1))

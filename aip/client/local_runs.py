@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from aip.actors.ipc.request import TIMEOUT_S
@@ -334,6 +335,7 @@ class LiveRuns(StoredRuns):
         if current_code:
             from .deployment.upgrade import children_with_current_code, with_current_code
 
+            self._refuse_code_not_imported()
             density = self._platform.record.in_force.density
             fresh = with_current_code(self._home, view, details.get("task", ""), density)
             if details.get("keep"):
@@ -365,6 +367,23 @@ class LiveRuns(StoredRuns):
                     raise
             time.sleep(STARTING_POLL_S)
             self._revive(run_id, verb, usd_micro)
+
+    def _refuse_code_not_imported(self) -> None:
+        """Raise `UsageError` if the platform runs inside an application whose files have changed since it imported them."""
+        from ..compute.application_files import is_current, selection_of
+        from ..compute.imported_code import HeldCode
+
+        record = find(self._home)
+        held = HeldCode.of(self._home, record.platform_id) if record else None
+        if (
+            held
+            and selection_of(bundle := self._home.code / held.digest)
+            and not is_current(bundle, Path(held.folder))
+        ):
+            raise UsageError(
+                f"the code in {held.folder} has changed since the application imported it: restart the application to load it",
+                hint="then ask for the current code again",
+            )
 
     def _revive(self, run_id: str, verb: str, usd_micro: int | None) -> None:
         """Start the run's process if it has none, for the action `verb`. Retries while the run is queued for room on a node."""

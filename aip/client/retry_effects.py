@@ -10,13 +10,18 @@ from collections.abc import Iterator, Sequence
 from aip.actors.records.made_effects import effects_of, is_keyless, read_journal
 from aip.actors.records.run_spec import read_spec
 
-from ..orchestration.machine.run_tasks import DONE, FAILED, TaskRun
+from ..orchestration.machine.retry_scope import item_ranges
+from ..orchestration.machine.run_state import Run
+from ..orchestration.machine.run_tasks import DONE, TaskRun
 from ..orchestration.plan import Role
+from ..orchestration.views.items import ItemFilter
 from ..orchestration.views.task_detail import task_of
 from ..results.runs import MadeEffect, RetryEffects
 from ..storage.settings import Home
+from .stored_task import stored_items
 
 LISTED_MAX = 1_000  # The maximum number of effects listed. `total` counts all of them.
+_DENIED = ItemFilter("failed", "refused.denied.approval", "")
 
 
 def retry_effects(
@@ -38,10 +43,13 @@ def retry_effects(
     again -= {other.name for other in keyed if not run.retry_scope.is_undone(other)}
     finished = set(named.finished_units(items) if only_failed else ())
     made = list(effects_of(home, run, [start for start in starts if start.task in again]))
+    # The items outside a selection keep their keys, also if it starts anew.
+    others = set(range(named.units.count)).difference(items) if items and named.units else set()
+    spared = others if fresh else finished
     effects = [
         effect
         for effect in made
-        if not (effect["task"] == task and effect["unit"] in finished)
+        if not (effect["task"] == task and effect["unit"] in spared)
         and not run.retry_scope.is_unit_undone(run.tasks[effect["task"]], effect["unit"])
     ]
     why_not_kept = run.retry_scope.why_not_continued(task, only_failed, items) or next(
@@ -57,16 +65,35 @@ def retry_effects(
     if named.spec.for_each is not None and named.units is not None and named.votes is None:
         phases = named.units.phases
         running = [phase for unit, phase in enumerate(phases) if unit not in finished]
-        failed = {unit for unit in finished if phases[unit] == FAILED}
-        units = (effect["unit"] for effect in made if effect["task"] == task)
+        interrupted = {start.unit for start in starts if start.task == task} & others - finished
+        exposed = {
+            effect["unit"]
+            for effect in made
+            if effect["task"] == task
+            and named.spec.plan is None
+            and (named.spec.agent is None or is_keyless(effect))
+        }
         # An effect whose key names no item may be one of theirs.
-        preview["left_out"] = sum(unit is None or unit in failed for unit in units) if failed else 0
+        preview["unprotected"] = sorted(unit for unit in interrupted if exposed & {unit, None})
+        preview["denied"] = denied = [unit for unit in _denied(home, run, named) if unit not in spared]
+        if chosen := set(denied).intersection(items):
+            preview["why_not_kept"] = (
+                why_not_kept or f"the records of item {item_ranges(chosen)} would repeat a denial"
+            )
         preview["items"] = {
             "total": len(running),
             "succeeded": running.count(DONE),
             "never_ended": sum(phase < DONE for phase in running),
         }
     return preview
+
+
+def _denied(home: Home, run: Run, task: TaskRun) -> Iterator[int]:
+    """Yield the items that have failed with a denial which is one of their recorded steps."""
+    gates = (gate for gate in task.added if gate.gate and gate.gate.decision == "deny")
+    for unit in sorted({asked.unit for gate in gates if (asked := run.approvals.get(gate.number))}):
+        rows = stored_items(home, run.id, task.name, _DENIED, unit, 1)["items"]
+        yield from (unit for row in rows if row["index"] == unit)
 
 
 def _repeated_anyway(task: TaskRun, effects: list[MadeEffect]) -> Iterator[str]:

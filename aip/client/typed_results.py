@@ -32,7 +32,8 @@ def outputs_of(run: str, view: Mapping[str, Any]) -> Any:
     if state == "succeeded":
         return view["outputs"]
     failed = [task["error"] for task in view["tasks"].values() if task.get("error")]
-    error = view.get("error") or (failed[0] if failed else None)
+    # A held run goes on, so the error of one of its tasks, such as an earlier denial, is not its outcome.
+    error = view.get("error") or (failed[0] if failed and state != "held" else None)
     if error is not None:
         fields = {field: error[field] for field in ErrorRecord.__struct_fields__ if field in error}
         raise from_record(ErrorRecord(**fields))

@@ -273,4 +273,8 @@ class RetryEffects(TypedDict):
     has_new_code: NotRequired[
         bool
     ]  # After a retry with `current_code`, whether that differs from the earlier code.
-    left_out: NotRequired[int]  # The number of effects that failed items outside the selection have made.
+    # The interrupted items outside the selection that cannot go on without repeating an effect.
+    unprotected: NotRequired[list[int]]
+    denied: NotRequired[
+        list[int]
+    ]  # The items that would fail again with a recorded denial, unless they start anew.

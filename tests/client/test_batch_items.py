@@ -67,8 +67,6 @@ def test_a_selection_runs_again_and_no_claim_is_paid_twice(office, tmp_path):
     assert office.platform.items(run)["causes"] == {"user.not_found": 2, "agent.failed": 1}
     assert office.platform.task(run, "settle", 2)["error"]["message"] == "ValueError: C2 is wrong"
     (tmp_path / "mended").touch()
-    with pytest.raises(UsageError, match="would lose their records"):
-        office.platform.retry(run, "settle", items=[1], fresh=True)
     with pytest.raises(UsageError, match="has succeeded would run again"):
         office.platform.retry(run, "settle", items=[0])
     assert (
@@ -86,6 +84,15 @@ def test_a_selection_runs_again_and_no_claim_is_paid_twice(office, tmp_path):
     office.ended(run)
     assert column(office, run, "usd_micro") == [10, 10, 10, 10, 20]
     assert len((tmp_path / "ledger").read_text().split()) == 6
+
+
+def test_a_fresh_selection_starts_new_child_runs_only_for_its_items(office, tmp_path):
+    lists = [[{"claim": claim, "fee": 1, "fault": "wrong"}] * 2 for claim in "AB"]
+    office.ended(run := office.submit(tmp_path, lists, "parent", "batches"))
+    for times in (2, 3):
+        assert office.platform.retry(run, "batch", items=[1], fresh=True)["total"] == 2 * (times - 1)
+        assert office.ended(run) == "succeeded"
+        assert sorted((tmp_path / "ledger").read_text().split()) == ["A"] * 2 + ["B"] * 2 * times
 
 
 def test_a_retry_under_a_kill_order_is_refused_with_the_order(office, tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import msgspec
@@ -67,6 +68,26 @@ def test_items_that_never_started_run_too_and_a_retry_of_a_retry_keeps_more() ->
     world.run_through(failing())
     assert asked(world) == [("m", 5), ("sum", 0)]
     assert world.state == "succeeded"
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_an_item_gets_an_unused_key_exactly_if_it_starts_anew(seed: int) -> None:
+    """R8′."""
+    rng, world = random.Random(seed), World(fan(6, max_parallel=2))
+    keys: dict[int, list[str]] = {unit: [] for unit in range(6)}
+    anew = set(keys)
+    for _ in range(12):
+        world.run_through(failing(*rng.sample(range(6), 2)))
+        for one in (one for one in world.dispatched if one.task == "m"):
+            used = keys[one.unit]
+            assert one.idempotency_key not in used if one.unit in anew else one.idempotency_key == used[-1]
+            used.append(one.idempotency_key)
+            anew.discard(one.unit)
+        world.dispatched.clear()
+        items, keep = tuple(rng.sample(range(6), rng.randint(0, 2))), rng.random() < 0.4
+        world.tell(inp.RetryFrom("m", "ada", True, fresh=not keep, keep=keep, items=items))
+        anew.update(() if keep else items or keys)
+        assert world.replayed().run.snapshot() == world.machine.run.snapshot()
 
 
 def test_a_crash_after_the_retry_begins_no_finished_item() -> None:

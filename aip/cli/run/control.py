@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -134,6 +135,9 @@ def resume(address: RunAddress, budget: tuple[tuple[str, int], ...], code: str) 
 )
 @click.option("--keep", is_flag=True, help="Go on from the task's records, and repeat no effect.")
 @click.option("--fresh", is_flag=True, help="Start anew and repeat the effects, also after steps.diverged.")
+@click.option(
+    "--yes", is_flag=True, help="With --fresh on a terminal: do not ask before effects are repeated."
+)
 @click.option("--dry-run", is_flag=True, help="Only list the effects that a retry may repeat.")
 @CODE
 @redo_options(required=False)
@@ -144,6 +148,7 @@ def retry(
     cause: str,
     keep: bool,
     fresh: bool,
+    yes: bool,
     dry_run: bool,
     code: str,
     **options: Any,
@@ -153,7 +158,8 @@ def retry(
     In a for_each task, only unfinished items run again; if all have finished, every item does. With --items or
     --cause, the other failed items stay failed, but items that have never ended go on. `aip run items` lists them all.
 
-    The task reuses its recorded steps, and effects are repeated only with --fresh.
+    The task reuses its recorded steps, and effects are repeated only with --fresh. That reaches no item outside
+    a selection, and on a terminal it asks first.
 
     A compensation or a clean-up that has failed runs again alone, and always keeps its records.
 
@@ -186,6 +192,11 @@ def retry(
         if dry_run:
             _show_effects(session, platform.retry(run_id, task, **how, dry_run=True))
             return
+        is_asked = fresh and not (yes or keep or session.machine) and sys.stdin.isatty()
+        if is_asked and (total := platform.retry(run_id, task, **how, dry_run=True)["total"]):
+            question = f"This repeats {text.count(total, 'effect')}, which --dry-run lists. Go on?"
+            if not click.confirm(question, err=True):
+                raise UsageError("nothing was retried")
         effects = platform.retry(run_id, task, **how, current_code=code == CURRENT, keep=keep)
         view = platform.run(run_id)
     keep = keep or is_kept_by_default(effects, fresh)
@@ -201,6 +212,12 @@ def retry(
         done += f", and {'keep' if keep else 'repeat'} {text.count(effects['total'], 'effect')}"
     if effects.get("has_new_code") is False:
         done += "; the code has not changed"
+    if keep and (denied := effects.get("denied")):
+        from ...orchestration.machine.retry_scope import item_ranges
+
+        done += (
+            f". Denials stand; `aip retry {run_id}/{task} --items {item_ranges(denied)} --fresh` asks again"
+        )
     done += f". Next: aip logs -f {run_id}"
     result = {
         "run": run_id,

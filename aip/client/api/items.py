@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from .operation import VIEW_RUNS, Requester, operation, procedure
-from .runs import RUN, with_run
+from .runs import RUN, with_journal
 
 if TYPE_CHECKING:
     from ...results.runs import Exported, ItemPage
@@ -39,7 +39,7 @@ class ItemOperations:
             limit: The most rows, up to 1,000. A page of large values has fewer.
         """
         wanted = {"state": state, "cause": cause, "search": search}
-        return await with_run(
+        return await with_journal(
             self, run_id, lambda: self.platform._runs.items(run_id, task, start=start, limit=limit, **wanted)
         )
 

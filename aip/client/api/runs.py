@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from ...errors import Unavailable, UsageError
+from ...errors import NotFound, Unavailable, UsageError
 from ..interface import is_kept_by_default, whoami
 from . import privacy
 from .operation import OPERATE_RUNS, VIEW_RUNS, Page, Right, operation
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
 RUN = {"run_id": "run"}
 VIEW_WORK = Right("", "viewer", also=("reader",))
 LISTED_MAX = 10_000  # The most runs in one response of a gateway.
+JOURNAL_WAIT_S = 10.0  # The longest that a reader waits for the journal of a run that was just submitted.
 
 
 class RunOperations:
@@ -82,7 +85,7 @@ class RunOperations:
             task: The task's name in the plan.
             unit: Selects one item of a `for_each` task, or one vote of a voting task, by number. Default: the first that failed.
         """
-        return await with_run(self, run_id, lambda: self.platform._runs.task(run_id, task, unit))
+        return await with_journal(self, run_id, lambda: self.platform._runs.task(run_id, task, unit))
 
     @operation("POST /runs/{run}/cancel", OPERATE_RUNS, wire=RUN, owners=("by",))
     async def cancel(self: Session, run_id: str, reason: str = "", by: str = "") -> None:
@@ -196,6 +199,7 @@ class RunOperations:
             current_code: Let the agents use the code that is in the plan's folder now. Through a gateway, only the
                 platform's owner may do this.
             fresh: Discard the recorded steps and repeat the effects, even for work that failed with `steps.diverged`.
+                With `items`, the task's other items keep their records.
             keep: Reuse the task's recorded steps, idempotency keys and approvals, so that it repeats no effect.
             items: The indices of the items to run again. Items that have never ended go on too, and the others stay as they are.
             dry_run: Only return what the retry would do.
@@ -216,6 +220,7 @@ class RunOperations:
             )
         from aip.actors.records.run_spec import read_spec
 
+        from ...orchestration.machine.retry_scope import item_ranges
         from ..retry_effects import retry_effects
 
         selected = sorted(set(items or ()))
@@ -226,14 +231,14 @@ class RunOperations:
             return effects
         await self.check_stored()
         keep = keep or is_kept_by_default(effects, fresh)
-        if not keep and effects.get("left_out"):
-            # All items of a task get new keys together, so a later retry of these would repeat their effects unasked.
+        if unprotected := effects.get("unprotected"):
             raise UsageError(
-                f"the selection cannot start anew: other failed items of {task} have made effects, and would lose their records",
-                hint="retry the failed items first, or select them too",
+                f"interrupted items outside the selection would go on, and may repeat their effects: {item_ranges(unprotected)}",
+                hint="if they may, select them too, and retry with --fresh",
             )
         if keep and effects["why_not_kept"]:
-            hint = f"`aip retry {run_id}/{task} --fresh` starts anew, and repeats the effects"
+            scope = f" --items {item_ranges(selected)}" if selected else " --all" * all
+            hint = f"`aip retry {run_id}/{task}{scope} --fresh` starts anew, and repeats the effects"
             for name, other in (await self.perform(RunOperations.run, run_id))["tasks"].items():
                 if name != task and name.endswith(".compensate") and other["state"] == "failed":
                     hint = f"first finish the undoing: `aip retry {run_id}/{name}`"
@@ -340,6 +345,25 @@ async def with_run[T](session: Session, run: str, work: Callable[[], T]) -> T:
     """Do blocking `work` on a run of the session's project. Raises `NotFound`."""
     await session.own_run(run)
     return await session.blocking(work)
+
+
+async def with_journal[T](session: Session, run: str, work: Callable[[], T]) -> T:
+    """Like `with_run`, for `work` that reads the journal. A run gets that a moment after it was submitted."""
+    from aip.actors.records.run_spec import folder, read_spec
+
+    from ...orchestration.views.stored_journal import events_in
+    from ..local_runs import STARTING_POLL_S
+
+    def when_journaled() -> T:
+        with suppress(NotFound):
+            return work()
+        read_spec(session.home, run)  # This call raises `NotFound` for an unknown run.
+        deadline = time.monotonic() + JOURNAL_WAIT_S
+        while not events_in(folder(session.home, run)) and time.monotonic() < deadline:
+            time.sleep(STARTING_POLL_S)
+        return work()
+
+    return await with_run(session, run, when_journaled)
 
 
 async def _act(session: Session, run: str, verb: str, by: str, **details: Any) -> None:

@@ -158,7 +158,7 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
     else:
         task = run.order[(asking := run.approvals[run.tasks[name].number]).task]
         cleaned = task.cleans and task.cleans.attempt.rpartition(".")[0]
-        work = cleaned or f"{run.id}/{task.name}/{asking.unit}/{task.generation}"
+        work = cleaned or f"{run.id}/{task.name}/{asking.unit}/{task.generation_of(asking.unit)}"
     correction = _ending(request, gate).correction
     record = {
         "run": run.id,

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import groupby
 from typing import NamedTuple
 
 from ...errors import UsageError
@@ -10,6 +11,16 @@ from ...runtime.waits import DIVERGED
 from ..plan import Role
 from .run_lifecycle import TaskState
 from .run_tasks import COMPENSATION_SUFFIX, DONE, TaskRun, downstream_with_added
+
+RANGES_MAX = 50  # The most ranges of items that a message lists.
+
+
+def item_ranges(items: Iterable[int]) -> str:
+    """Write indices as `--items` takes them: `3,7-9`. A list that is cut ends in `...`, which `--items` refuses."""
+    groups = groupby(enumerate(sorted(items)), lambda pair: pair[1] - pair[0])
+    spans = ([item for _, item in group] for _, group in groups)
+    ranges = [f"{span[0]}-{span[-1]}" if len(span) > 1 else str(span[0]) for span in spans]
+    return ",".join(ranges[:RANGES_MAX]) + ",..." * (len(ranges) > RANGES_MAX)
 
 
 class RetryScope(NamedTuple):

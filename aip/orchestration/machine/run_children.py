@@ -42,7 +42,7 @@ class Children:
     charged: dict[str, dict[str, int]] = field(default_factory=dict)  # By the id of a child that has ended.
 
     def of(self, task: TaskRun, unit: int) -> Child:
-        return self.by_unit.setdefault((task.name, task.generation, unit), Child())
+        return self.by_unit.setdefault((task.name, task.generation_of(unit), unit), Child())
 
     def attempt_failed(self, attempt: Attempt, error: ErrorRecord, spent: Mapping[str, int]) -> bool:
         """Note a failed attempt, and return whether its child is known not to be at work."""
@@ -62,7 +62,7 @@ class Children:
 
     def _never_started(self, task: TaskRun, unit: int) -> None:
         if not self.of(task, unit).may_be_removed:
-            del self.by_unit[task.name, task.generation, unit]
+            del self.by_unit[task.name, task.generation_of(unit), unit]
 
     def charge(self, child: str, spent: Mapping[str, int]) -> None:
         if spent:

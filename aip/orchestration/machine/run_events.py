@@ -135,6 +135,8 @@ class RunRetried(Event, frozen=True, array_like=True, tag="run_retried"):
     )
     # With `only_failed`, the items of `task` that a person has selected. All others that have ended keep their outcomes.
     items: tuple[int, ...] = ()
+    # If true, `items` get new keys and lose their approvals and answers, although `task` is listed in `continued`.
+    renews_items: bool = False
 
     @property
     def tasks(self) -> tuple[str, ...]:

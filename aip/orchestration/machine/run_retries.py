@@ -9,7 +9,8 @@ The tasks that depend on these run again too, and so do the tasks that a compens
 `FollowChild`, a task that has neither succeeded nor been undone keeps its idempotency keys, so it repeats no effect.
 
 A person may select items of a `for_each`. Those run again, and so do the items that have never ended. The others keep their
-results or their failures, which count against `allow_failures` when the task ends.
+results or their failures, which count against `allow_failures` when the task ends. If the selection starts anew, only
+the selected items get new keys.
 
 A compensation or a clean-up that has failed runs again alone, and always with its keys. The run then ends as it did before.
 """
@@ -21,10 +22,12 @@ from collections.abc import Sequence
 from ...errors import UsageError
 from ..plan import Role
 from . import run_events as ev, run_messages as msg
+from .retry_scope import item_ranges
 from .run_lifecycle import TaskState
 from .run_state import Run
 from .run_step import RunStep
 from .run_tasks import MESSAGES_CLEAN_UP, TaskRun, downstream
+from .run_waits import awaits_approval
 
 _UNFINISHED = (TaskState.FAILED, TaskState.CANCELLED)
 
@@ -44,6 +47,13 @@ def retry_from(step: RunStep, task: TaskRun, act: msg.RetryFrom) -> None:
             hint="retry from the task under `tasks:` that it belongs to",
         )
     if not task.state.terminal:
+        delayed = task.units.delays if task.units and task.spec.for_each is not None else ()
+        if waiting := {task.spec.item_of(unit) for unit in delayed if awaits_approval(run, task, unit)}:
+            subject = "items {} wait" if len(waiting) > 1 else "item {} waits"
+            raise UsageError(
+                f"{act.task} has not ended; its {subject.format(item_ranges(waiting))} for a person or an event",
+                hint=f"settle what `aip run items {run.id}/{act.task} --state waiting` lists, or cancel the run first",
+            )
         raise UsageError(
             f"{act.task} has not ended; it is {task.state}", hint="wait for it, or cancel the run first"
         )
@@ -56,9 +66,15 @@ def retry_from(step: RunStep, task: TaskRun, act: msg.RetryFrom) -> None:
             f"the retry cannot keep the records of completed steps and effects, so it would repeat them: {reason}"
         )
     continued = () if act.fresh else run.retry_scope.diverged_from(act.task)
-    if act.keep and act.task not in continued:
+    renews = bool(act.items) and not act.keep and act.task not in continued
+    if (act.keep or renews) and act.task not in continued:
         continued = (act.task, *continued)
-    _retry(step, ev.RunRetried(step.now_s, act.task, act.by, only_failed, continued, items=act.items))
+    _retry(
+        step,
+        ev.RunRetried(
+            step.now_s, act.task, act.by, only_failed, continued, items=act.items, renews_items=renews
+        ),
+    )
 
 
 def is_ending(run: Run) -> bool:

@@ -241,7 +241,7 @@ class Run:
         before = [self._append(messages_task(), 1, event)] if event.has_messages else []
         for name, unit in event.clean_ups:
             task = self.tasks[name]
-            before.append(self._append(clean_up_task(task, unit), task.generation, event))
+            before.append(self._append(clean_up_task(task, unit), task.generation_of(unit), event))
             before[-1].cleans = self.unfinished[task.number, unit]
         for name in event.tasks:
             undone = self.tasks[name]
@@ -345,11 +345,13 @@ class Run:
         if event.task and (task := self.tasks[event.task]).spec.role is Role.UNDO:
             self._undoing_retried(task, event)
             return
+        renewed = {(event.task, item) for item in event.items if event.renews_items}
         kept = {
             gate.number
             for name in event.continued
             for gate in self.tasks[name].added
             if gate.spec.role is Role.APPROVAL
+            and not (renewed and (name, self.approvals[gate.number].unit) in renewed)
         }
         again = [task for task in self.retry_scope.again_from(*event.tasks) if task.number not in kept]
         keeping, continued, has_ended = event.keeping_items, set(event.continued), self.has_ended
@@ -381,7 +383,13 @@ class Run:
                     self._hold_ref(value)
             else:
                 task.begin_generation()
-            task.generation -= task.name in continued
+            if task.name in continued:
+                task.generation -= 1
+            else:  # The new keys must differ from those of the items that are ahead.
+                task.generation += max(task.renewals.values(), default=0)
+                task.renewals = {}
+        for name, item in renewed:
+            self.tasks[name].renewals[item] = self.tasks[name].renewals.get(item, 0) + 1
         for task in [other for other in again if other.adder is not None and other.adder.number in numbers]:
             self._withdraw(task)
         self.ended_tasks = [number for number in self.ended_tasks if number not in numbers]

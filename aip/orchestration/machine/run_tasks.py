@@ -296,6 +296,7 @@ class TaskRun:
         "number",
         "ok_needs",
         "open_needs",
+        "renewals",
         "reservation",
         "skip_reason",
         "skipped_needs",
@@ -325,7 +326,13 @@ class TaskRun:
         self.cleans: Unfinished | None = None
         self.source = ""  # For an added task, its definition as JSON.
         self.generation = generation - 1
+        # By how many generations an item is ahead of the task, because a person has let it start anew in a selection.
+        self.renewals: dict[int, int] = {}
         self.begin_generation()
+
+    def generation_of(self, unit: int) -> int:
+        """Return the generation that the unit's idempotency key and the ids of its attempts carry."""
+        return self.generation + self.renewals.get(unit, 0)
 
     def begin_generation(self) -> None:
         """Reset the task. Each retry by a person begins a new generation."""
@@ -586,7 +593,7 @@ class Attempt:
     def __init__(
         self, run_id: str, task: TaskRun, event: ev.AttemptStarted, expires_at_s: float | None
     ) -> None:
-        self.id = f"{run_id}/{task.name}/{event.unit}/{task.generation}.{event.attempt}"
+        self.id = f"{run_id}/{task.name}/{event.unit}/{task.generation_of(event.unit)}.{event.attempt}"
         self.lease = event.lease
         self.task = task
         self.unit = event.unit

@@ -238,7 +238,7 @@ class Scopes:
         """
         template = task.spec.idempotency_key
         if template is None:
-            return default_key(self._run.id, task.name, unit, task.generation)
+            return default_key(self._run.id, task.name, unit, task.generation_of(unit))
         key = codec.unmarked(template.evaluate(scope))
         if isinstance(key, str) and (reason := why_not_across_runs(task.spec, key)):
             raise InvalidPayload(reason[0], hint=reason[1], position=str(task.spec.position))

@@ -193,7 +193,7 @@ def _prepared(
         task=task.name,
         unit=event.unit,
         number=event.attempt,
-        generation=task.generation,
+        generation=task.generation_of(event.unit),
         lease=event.lease,
         agent=agent,
         address=Addresses(stored.spec, stored.plan).of(agent, event.replica),
