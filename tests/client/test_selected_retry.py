@@ -90,6 +90,7 @@ def code(tmp_path_factory):
     (code / "selected_agents.py").write_text(AGENTS)
     for name in KINDS:
         (code / f"{name}.yaml").write_text(PLAN % {"name": name})
+    (code / "any_agent.yaml").write_text((PLAN % {"name": "durable"}).replace("    agent: clerk\n", ""))
     return code
 
 
@@ -139,7 +140,7 @@ def settled(office, run):
 
 
 @pytest.mark.parametrize("fresh", [False, True])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["durable", pytest.param("plain", marks=pytest.mark.nightly)])
 def test_no_item_outside_a_selection_pays_twice_in_any_state(office, tmp_path, kind, fresh):
     run = office.submit(tmp_path, list(ROWS), kind)
     until(lambda: states(office, run) == list(ROWS.values()) and paid(tmp_path)["pay-hang"])
@@ -160,6 +161,16 @@ def test_no_item_outside_a_selection_pays_twice_in_any_state(office, tmp_path, k
     office.platform.retry(run, "settle")
     settled(office, run)
     assert (states(office, run), paid(tmp_path)) == (["succeeded"] * len(ROWS), once)
+
+
+def test_a_selection_is_refused_if_another_item_may_reach_an_agent_without_its_records(office, tmp_path):
+    run = office.submit(tmp_path, ["fail", "doubt"], "any_agent")
+    until(lambda: states(office, run) == ["failed", "waiting"])
+    office.platform.cancel(run)
+    office.ended(run)
+    for fresh in (False, True):
+        with pytest.raises(UsageError, match="may repeat their effects: 1"):
+            office.platform.retry(run, "settle", items=[0], fresh=fresh)
 
 
 def test_the_hint_keeps_the_selection_and_a_terminal_is_asked_first(office, tmp_path):
