@@ -45,7 +45,7 @@ def retry_effects(
     made = list(effects_of(home, run, [start for start in starts if start.task in again]))
     # The items outside a selection keep their keys, also if it starts anew.
     others = set(range(named.units.count)).difference(items) if items and named.units else set()
-    spared = others if fresh else finished
+    spared = (finished | others) if fresh else finished
     effects = [
         effect
         for effect in made

@@ -275,6 +275,5 @@ class RetryEffects(TypedDict):
     ]  # After a retry with `current_code`, whether that differs from the earlier code.
     # The interrupted items outside the selection that cannot go on without repeating an effect.
     unprotected: NotRequired[list[int]]
-    denied: NotRequired[
-        list[int]
-    ]  # The items that would fail again with a recorded denial, unless they start anew.
+    # The items that would fail again with a recorded denial, unless they start anew.
+    denied: NotRequired[list[int]]

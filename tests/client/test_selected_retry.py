@@ -151,6 +151,8 @@ def test_no_item_outside_a_selection_pays_twice_in_any_state(office, tmp_path, k
     (tmp_path / "mended").touch()
     preview = office.platform.retry(run, "settle", items=[0], fresh=fresh, dry_run=True)
     assert {effect["unit"] for effect in preview["effects"]} == ({0} if fresh else {0, 3, 5})
+    preview = office.platform.retry(run, "settle", fresh=fresh, dry_run=True)
+    assert {effect["unit"] for effect in preview["effects"]} == {0, 2, 3, 5, 6}
     office.platform.retry(run, "settle", items=[0], fresh=fresh)
     settled(office, run)
     assert states(office, run) == ["succeeded"] * 2 + ["failed"] + ["succeeded"] * 3 + ["failed"] * 2 + [
