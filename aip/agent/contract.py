@@ -362,9 +362,11 @@ class Capability:
             raise AgentFailed(error.message, type="return", **error.details) from None
 
     def input_schema(self) -> dict[str, Any]:
+        from ..base.formats.decimal_schema import WithDigits
+
         if self._takes is None:
             self._build()
-        schema = typing.cast(dict[str, Any], self._takes.json_schema())
+        schema = typing.cast(dict[str, Any], self._takes.json_schema(schema_generator=WithDigits))
         properties = schema.get("properties", {})
         for name, default in self._defaults.items():
             if name in properties and (default is None or isinstance(default, int | float | str)):

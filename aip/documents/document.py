@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import groupby
+from typing import NamedTuple
 
 from aip.documents.mime import HTML
 
@@ -13,6 +14,17 @@ from aip.documents.mime import HTML
 SCAN = "It is a picture or a scan, whose content is not read."
 # `Reader.sheets` adds `AS_CELLS` to a workbook's media type. The parser then writes each sheet as `SHEET` and a line of JSON.
 AS_CELLS, SHEET = ";cells", "\x01sheet "
+
+
+class Display(NamedTuple):
+    """What a sheet tells about a number, beyond its stored value."""
+
+    places: int | None = None  # The decimals that are shown, if the value has more.
+    differs_in: str = ""  # "scale" or "sign", if the number that is shown has another.
+    is_sum: bool = False  # Whether its formula adds up other cells of its column.
+
+
+AS_STORED = Display()
 
 
 @dataclass(frozen=True, slots=True)

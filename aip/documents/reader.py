@@ -171,7 +171,7 @@ class Reader:
     def sheets(self, data: bytes, name: str) -> list[dict[str, Any]]:
         """Return each sheet of a workbook: its `name`, `is_hidden`, `hidden_rows`, `merges` and `rows`.
 
-        A row is its number from 0 and its texts. The text of a stored number is in a list of its own.
+        A row is its number from 0 and its texts. A stored number is a list of its text and the fields of its `Display`.
         """
         if isinstance(result := self._parse(data, mime_of(data, name) + AS_CELLS), str):
             raise Unreadable.of(name, result)

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from aip.base.formats.text_file import NotText, decoded, stray
 from aip.base.system.extras import missing
 from aip.documents import mime
+from aip.documents.document import AS_STORED, Display
 from aip.documents.reader import FILE_BYTES_MAX, Reader, Unreadable
 from aip.errors import UsageError
 from aip.storage.settings import DEFAULT_LIMITS
@@ -33,6 +34,9 @@ CELLS_MAX = 3_000_000  # A run keeps its table in memory, where this many cells 
 TITLE_ROWS_MAX = 20  # The most rows above the header.
 DELIMITERS = ",;\t|"
 WORKBOOKS = (mime.EXCEL, mime.OPEN_DOCUMENTS[1], mime.STREAMS["Workbook"], mime.STREAMS["EncryptedPackage"])
+# These columns tell a table that `aip run export` has written.
+EXPORT_COLUMNS = frozenset({"index", "state", "waits_for", "attempts", "took_s", "cost_usd"})
+NUMBER = re.compile(r"[-+($€£ ]*\d[\d.,' ]*[-)$€£]*")
 
 _FAULT = re.compile(
     r"#(?:N/A|NV|DIV/0!|NAME\?|[A-ZÜ_]{3,12}!|#{2,})|Err:\d{3}|\[not (?:calculated|read).*", re.S
@@ -51,7 +55,14 @@ class TableInvalid(UsageError):
 class Stored(str):
     """The text of a number that a workbook stores as a number. Its decimal mark is a point, and a unit may follow."""
 
-    __slots__ = ()
+    __slots__ = ("display",)
+    display: Display
+
+    @classmethod
+    def of(cls, text: str, display: list[Any]) -> Stored:
+        stored = cls(text)
+        stored.display = Display(*display) if display else AS_STORED
+        return stored
 
 
 class Fault(NamedTuple):
@@ -72,6 +83,7 @@ class TableOptions:
     hidden_rows: str = ""
     columns: Mapping[str, str] = field(default_factory=dict)  # Maps a field to the header of its column.
     ignore: Collection[str] = ()
+    real_rows: Collection[str] = ()  # A row with one of these texts is no row of totals.
 
 
 class Table(NamedTuple):
@@ -79,6 +91,7 @@ class Table(NamedTuple):
     header: list[str]
     rows: list[Row]  # Each row has one cell for each name in the header. An empty cell is None.
     row_word: str = "row"
+    delimiter: str = ""  # Only CSV has one.
 
 
 def column_key(name: str) -> str:
@@ -90,6 +103,7 @@ def read_table(data: bytes, name: str, options: TableOptions, wanted: Collection
     """Read a file, whose content tells its format. `wanted` has the `column_key` of each column that the caller looks for."""
     if len(data) > FILE_BYTES_MAX:
         raise Unreadable.of(name, "oversized")
+    wanted = {*wanted, *map(column_key, EXPORT_COLUMNS - {"index", "state", "attempts"})}
     if data.startswith(b"PAR1") and data.endswith(b"PAR1"):
         return of_records(name, _parquet_records(data, name))
     if (kind := mime.mime_of(data, "table.csv")) in WORKBOOKS:
@@ -105,7 +119,11 @@ def read_table(data: bytes, name: str, options: TableOptions, wanted: Collection
         name.lower().endswith((".jsonl", ".ndjson")) and text.strip()
     ):
         return of_records(name, _json_records(text, name), "row" if text.lstrip()[0] == "[" else "line")
-    return _below_header(name, _csv_rows(text, name, wanted), wanted)
+    # Excel does not show the line that declares the delimiter, so that line has no row number.
+    declared = re.match(r'(?i)"?sep=([^\r\n"])"?[ ,;\t]*(?:\r\n?|\n)', text)
+    text = text[declared.end() if declared else 0 :].removesuffix("\x1a")
+    delimiter = declared[1] if declared else max(DELIMITERS, key=lambda mark: _fit(text, mark, wanted))
+    return _below_header(name, _csv_rows(text, name, delimiter), wanted)._replace(delimiter=delimiter)
 
 
 def of_records(name: str, records: Iterable[tuple[int, Any]], row_word: str = "row") -> Table:
@@ -185,27 +203,39 @@ def _cell(text: str) -> str | Fault | None:
     return (match[1] if text[:1] == "=" and (match := _PROTECTED.fullmatch(text)) else text) or None
 
 
-def _csv_rows(text: str, name: str, wanted: Collection[str]) -> Iterator[Row]:
-    def reader(source: str, delimiter: str, strict: bool = False) -> Iterator[list[str]]:
-        lines = io.StringIO(source, newline="")
-        return csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=strict)
-
-    def fit(delimiter: str) -> tuple[int, int]:
-        top = list(islice(filter(any, reader(text[: csv.field_size_limit()], delimiter)), TITLE_ROWS_MAX + 1))
-        return max((_matches(cells, wanted) for cells in top), default=0), len(top[0]) if top else 0
-
-    # Excel does not show the line that declares the delimiter, so that line has no row number.
-    declared = re.match(r'(?i)"?sep=([^\r\n"])"?[ ,;\t]*(?:\r\n?|\n)', text)
-    text = text[declared.end() if declared else 0 :].removesuffix("\x1a")
-    delimiter, number, before, cells = (
-        declared[1] if declared else max(DELIMITERS, key=fit),
-        0,
-        0,
-        list[str](),
+def _reader(text: str, delimiter: str, strict: bool = False) -> Iterator[list[str]]:
+    return csv.reader(
+        io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=strict
     )
+
+
+def _fit(text: str, delimiter: str, wanted: Collection[str]) -> tuple[int, int]:
+    top = list(islice(filter(any, _reader(text[: csv.field_size_limit()], delimiter)), TITLE_ROWS_MAX + 1))
+    return max((_matches(cells, wanted) for cells in top), default=0), len(top[0]) if top else 0
+
+
+def _holds_rows(cells: list[str], delimiter: str) -> bool:
+    """Return whether a row, if its quotes were plain text, would be several rows with a number in the same column."""
+    if not any("\n" in cell or "\r" in cell for cell in cells):
+        return False
+    text = delimiter.join(cell if cell.splitlines()[1:] else cell.replace(delimiter, "") for cell in cells)
+    first, *others = (line.split(delimiter) for line in re.split("[\r\n]+", text))
+    pairs = (
+        pair for line in others if len(line) == len(cells) > 1 for pair in zip(first, line, strict=False)
+    )
+    return any(all(map(NUMBER.fullmatch, pair)) for pair in pairs)
+
+
+def _csv_rows(text: str, name: str, delimiter: str) -> Iterator[Row]:
+    number, before, cells = 0, 0, list[str]()
     try:
-        for number, following in enumerate(reader(text, delimiter, strict=True), 1):
+        for number, following in enumerate(_reader(text, delimiter, strict=True), 1):
             before, cells = len(cells), following
+            if _holds_rows(cells, delimiter):
+                raise TableInvalid(
+                    f"{name}, row {number} has a quoted cell that holds whole rows, so a quote seems to be unclosed",
+                    hint='write a text with a quote like "24"" screen"; if the cell is right, save the table as .xlsx',
+                )
             yield number, list(map(_cell, cells))
     except csv.Error as error:
         raise TableInvalid(
@@ -244,7 +274,9 @@ def _sheet_rows(data: bytes, name: str, options: TableOptions) -> Iterator[Row]:
                 cell = Fault(text.replace("~~", ""), "is struck through: delete it, or remove the line")
             elif cell and (row, column) in merged:
                 cell = Fault(text, "is merged with the cells below it: give each row its own value")
-            cells[column] = Stored(cell) if isinstance(cell, str) and not isinstance(given, str) else cell
+            cells[column] = (
+                Stored.of(cell, given[1:]) if isinstance(cell, str) and not isinstance(given, str) else cell
+            )
         if row not in hidden or options.hidden_rows == "include":
             yield row + 1, cells
 

@@ -16,15 +16,19 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
-from decimal import Decimal
+from decimal import ROUND_HALF_UP, Decimal
 from typing import Any
 from uuid import UUID
 
 from aip.base.formats.json_schema import resolved, violations, with_definitions
+from aip.documents.document import Display
 from aip.documents.table import Fault, Stored
 
 EXACT_DIGITS_MAX = 15  # Spreadsheets and floats keep this many digits of a number.
 NUMBER_CHARS_MAX = 64
+# Arithmetic with floats leaves noise, as in 100.1 - 100 = 0.09999999999999432: many digits, of which the last change little.
+NOISE_MAX, NOISE_DIGITS_MIN = Decimal("1e-8"), 13
+GENERAL_PLACES = 4  # The decimals at which noise is looked for in a cell without a number format.
 NUMBERS, DATES = ("integer", "number", "decimal"), ("date", "date-time")
 
 _TRUTH = {
@@ -164,11 +168,30 @@ class Column:
             return readings[declared]
         if not readings:
             raise Mistake("is a percentage: write it as a plain number" if "%" in cell else "is not a number")
+        if isinstance(cell, Stored):
+            return self._as_shown(readings["."], cell.display)
         if len(set(readings.values())) > 1 and not self.decimal:
             raise Mistake(
                 f'may be {readings["."]:f} or {readings[","]:f}: give the input `decimal: "."` or `decimal: ","`'
             )
         return readings.get(self.decimal, next(iter(readings.values())))
+
+    def _as_shown(self, number: Decimal, display: Display) -> Decimal:
+        """Return a sheet's number. A `Decimal` must be the one that is shown, while a float may have more digits."""
+        if display.differs_in:
+            raise Mistake(
+                f"is shown with another {display.differs_in}: enter the amount that is meant, with a format such as 0.00"
+            )
+        places = GENERAL_PLACES if display.places is None else display.places
+        _, figures, exponent = number.normalize().as_tuple()
+        if self.kind != "decimal" or -int(exponent) <= places:
+            return number
+        shown = number.quantize(Decimal(10) ** -places, ROUND_HALF_UP)
+        if len(figures) >= NOISE_DIGITS_MIN and abs(shown - number) < NOISE_MAX:
+            return (shown.normalize() or number) if display.places is None else shown
+        if display.places is not None:
+            raise Mistake(f"is shown rounded, as {shown:f}: round it with ROUND(), or show all its decimals")
+        return number
 
     def _of_text(self, text: str, date_order: str) -> Any:
         if self.kind in DATES:

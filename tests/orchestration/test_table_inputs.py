@@ -5,11 +5,12 @@ from __future__ import annotations
 import base64
 import io
 import json
+import re
 import zipfile
 from datetime import date, datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Literal, TypedDict
+from typing import Annotated, Any, Literal, TypedDict
 from uuid import UUID
 
 import pyarrow
@@ -19,11 +20,15 @@ import xlsxwriter
 from hypothesis import given, strategies as st
 from pydantic import BaseModel, Field, TypeAdapter
 
+import aip
+from aip.agent.base import manifest
+from aip.base.formats.decimal_schema import WithDigits
 from aip.client.deployment.schedule import check_schedule
+from aip.client.item_table import ItemTable
 from aip.client.remote import _with_folder
 from aip.documents import table
 from aip.documents.table import TableInvalid
-from aip.documents.table_values import Column
+from aip.documents.table_values import Column, Mistake
 from aip.errors import PlanInvalid, UsageError
 from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.parse.tables import MISTAKES_MAX, attached, with_tables
@@ -244,14 +249,6 @@ def test_the_plan_renames_and_ignores_columns() -> None:
     assert "no capability takes these columns: clerk" in warnings[0]
 
 
-def test_a_row_of_totals_is_no_claim() -> None:
-    arguments = '{id: "${{ item.id }}", usd: "${{ item.usd }}"}'
-    assert "row 4, column usd: is the total" in refusal(
-        "id,usd\nA,1\nB,2\nTotal,3\n", "", arguments, id=str, usd=int
-    )
-    assert len(rows_of("id,usd\nA,1\nB,2\nTotal,7\n", "", arguments, id=str, usd=int)) == 3
-
-
 def test_a_parameter_may_take_the_whole_table() -> None:
     data = CSV.replace("1234.50", '"1,234.50"')
     assert rows_of(data, "", '{claims: "${{ inputs.claims }}"}', claims=list[Claim]) == ROWS
@@ -370,21 +367,40 @@ def test_a_wrong_key_of_a_table_is_a_problem_of_the_plan(keys: str) -> None:
         plan_of(keys)
 
 
-def test_an_open_document_gives_its_stored_values() -> None:
+def open_document(*numbers: tuple[str, str]) -> bytes:
+    """Return a sheet with the column x, and a row for each shown text and the attributes of its cell."""
+
     def cell(text: str, stored: str = "") -> str:
         return f"<t:table-cell {stored}><o:annotation><x:p>Seen</x:p></o:annotation><x:p>{text}</x:p></t:table-cell>"
 
-    spaces = {"o": "office", "t": "table", "x": "text"}
+    spaces = {"o": "office", "t": "table", "x": "text", "s": "style", "n": "datastyle"}
     names = " ".join(
         f'xmlns:{key}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"' for key, name in spaces.items()
     )
-    cells = cell("x"), cell("1,234", 'o:value-type="float" o:value="1.234"')
+    cells = cell("x"), *(cell(text, f'o:value-type="float" {more}') for text, more in numbers)
     rows = "".join(f"<t:table-row>{text}</t:table-row>" for text in cells)
-    body = f'<o:body><o:spreadsheet><t:table t:name="A">{rows}</t:table></o:spreadsheet></o:body>'
+    styles = (
+        '<o:automatic-styles><n:number-style s:name="N"><n:number n:decimal-places="2"/></n:number-style>'
+        '<s:style s:name="cents" s:family="table-cell" s:data-style-name="N"/></o:automatic-styles>'
+    )
+    body = f'{styles}<o:body><o:spreadsheet><t:table t:name="A">{rows}</t:table></o:spreadsheet></o:body>'
     with zipfile.ZipFile(file := io.BytesIO(), "w") as archive:
         archive.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
         archive.writestr("content.xml", f"<o:document-content {names}>{body}</o:document-content>")
-    assert rows_of(file.getvalue(), "", '{x: "${{ item.x }}"}', x=Decimal) == [{"x": "1.234"}]
+    return file.getvalue()
+
+
+def test_an_open_document_gives_its_stored_values_if_it_shows_them() -> None:
+    use = "", '{x: "${{ item.x }}"}'
+    other_sheet = "2", 'o:value="2" t:formula="of:=SUM([$May.A2:.A3])"'
+    assert rows_of(open_document(("1,234", 'o:value="1.234"'), other_sheet), *use, x=Decimal) == [
+        {"x": "1.234"},
+        {"x": "2"},
+    ]
+    data = open_document(("5", 'o:value="-5"'), ("20.00", 'o:value="19.995" t:style-name="cents"'))
+    assert re.search("another sign.*\n.*rounded, as 20.00", refusal(data, *use, x=Decimal))
+    data = open_document(("2", 'o:value="2"'), ("2", 'o:value="2" t:formula="of:=SUM([.A2:.A2])"'))
+    assert "row 3, column x: '2' marks a row of totals" in refusal(data, *use, x=Decimal)
 
 
 def test_a_remote_client_attaches_the_file_and_a_schedule_refuses_it(tmp_path: Path) -> None:
@@ -400,3 +416,182 @@ def test_a_remote_client_attaches_the_file_and_a_schedule_refuses_it(tmp_path: P
             Schedule(name="daily", cron="0 9 * * *", created_at=0.0),
             "ada",
         )
+
+
+class Payment(BaseModel):
+    id: str
+    amount: Decimal
+    note: str = ""
+    state: str = "CA"
+
+
+def payments(lines: str, keys: str = "", header: str = "id,amount") -> Any:
+    return rows_of(f"{header}\n{lines.replace('/', '\n')}\n", keys, claim=Payment)
+
+
+@pytest.mark.parametrize(
+    "label",
+    ["Total", "TOTAL:", "Subtotal", "Total due", "Total USD", "Total (2 claims)",
+     "Gesamtbetrag", "Total April", "North Total", "合計"],
+)  # fmt: skip
+@pytest.mark.parametrize(
+    "lines",
+    ["a,100/b,200/{},300", "{},300/a,100/b,200", "a,100/{},100", "a,33.33/b,33.33/c,33.33/{},100.00", "a,1/b,2/{},3/c,9"],
+)  # fmt: skip
+def test_a_total_is_refused_until_the_plan_calls_it_real(label: str, lines: str) -> None:
+    with pytest.raises(TableInvalid, match=r"1 mistake(.|\n)*a row of totals.*real_rows"):
+        payments(lines.format(label))
+    assert len(payments(lines.format(label), f'real_rows: ["{label}"]')) == lines.count("/") + 1
+
+
+@pytest.mark.parametrize(
+    ("lines", "refused"),
+    [
+        ("a,100/b,200/North Total,300/c,50/d,20/South Total,70/Grand Total,370", [4, 7, 8]),
+        ("a,100/b,200/c,50/South Total,50", [5]),
+        ("a,1/b,2/Total April,3/c,4/Total April,4", [4, 6]),
+        ("a,100/b,200/c,50/Total,300", [5]),
+        ("a,100/b,200/Total Energies,200/c,7", []),
+        ("a,100/Total Energies,100/b,100/c,100/Total Energies,100/Total Energies,100", []),
+        ("a,5/b,5/c,10", []),
+        ("a,5,partial/b,6,total/Groupe Total,8,", []),
+        ('a,5,"Main St 1/Oslo, Norway, Earth"/b,6,', []),
+        ("a,1,234.50/b,2,17.25", []),
+        ("a,1,234.50/b,5.00,x", [2]),
+        ("a,1,234.50", [2]),
+    ],
+)
+def test_only_rows_that_differ_from_ordinary_ones_are_refused(lines: str, refused: list[int]) -> None:
+    try:
+        payments(lines, header="id,amount,note")
+        mistakes = []
+    except TableInvalid as error:
+        mistakes = error.details["mistakes"]
+    assert [mistake["row"] for mistake in mistakes] == refused
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'id,amount,note\na,5,"big\nb,6,x\nc,7,screen 24"\nd,8,y\n',
+        'id;amount;note\na;5,5;"big\nb;6;24"\n',
+        'id,note,amount\na,"big,5\nb,24",6\n',
+    ],
+)
+def test_a_stray_quote_swallows_no_rows(text: str) -> None:
+    assert "row 2 has a quoted cell that holds whole rows" in refusal(text, claim=Payment)
+
+
+def sheet_of(cells: list[tuple[Any, ...]]) -> bytes:
+    """Return a workbook with a row for each number, number format and optional formula."""
+    with xlsxwriter.Workbook(file := io.BytesIO()) as book:
+        sheet = book.add_worksheet()
+        sheet.write_row(0, 0, ["id", "amount"])
+        for at, (value, code, *formula) in enumerate(cells, 1):
+            sheet.write(at, 0, f"r{at + 1}")
+            sheet.write(
+                at, 1, *formula or [value], book.add_format({"num_format": code}), *[value] * len(formula)
+            )
+    return file.getvalue()
+
+
+def test_an_amount_that_a_sheet_shows_otherwise_is_refused() -> None:
+    scaled = [(12345, '0"."00'), (12345, '"$"0\\,00'), (1234567, "#,##0,")]
+    signed = [(-5, "0.00;0.00"), (-5, "0.00;;"), (5, "-0.00;0.00")]
+    rounded = [(19.995, "#,##0.00"), (33.333333333, 4), (2.5, 3), (0.12345, 10)]
+    said = refusal(sheet_of(scaled + signed + rounded), claim=Payment)
+    assert [said.count(words) for words in ("another scale", "another sign", "is shown rounded")] == [3, 3, 4]
+    floats = rows_of(sheet_of(rounded), "", '{x: "${{ item.amount }}"}', x=float)
+    assert [row["amount"] for row in floats] == [value for value, _ in rounded]
+
+
+def test_an_amount_that_a_sheet_shows_is_read_without_the_noise_of_floats() -> None:
+    cells = {
+        (0.1 + 0.2, "0.00"): "0.30",
+        (100.1 - 100, "0.00"): "0.10",
+        (100.1 - 100, "General"): "0.1",
+        (1.23456, "General"): "1.23456",
+        (1.125, "0.0##"): "1.125",
+        (0.1234, 10): "0.1234",
+        (5, "0.00;0.00"): "5",
+        (-5, "0.00;[Red]0.00"): "-5",
+        (-5, "0.00;(0.00)"): "-5",
+        (-5, "0.00;0.00-"): "-5",
+        (1234567, "##\\,##\\,##0.00"): "1234567",
+    }
+    rows = rows_of(sheet_of([*cells]), claim=Payment)
+    assert [Decimal(row["amount"]) for row in rows] == [*map(Decimal, cells.values())]
+
+
+def test_a_formula_that_adds_up_its_own_column_is_a_total() -> None:
+    totals = [
+        "=SUM(B2:B3)",
+        "=SUBTOTAL(9,$B$2:$B$3)",
+        "=B2+B3",
+        "=ROUND(SUM(B2,B3),2)",
+        "=SUBTOTAL(109,T[amount])",
+    ]
+    others = ["=SUM(C9:D9)", "=SUM(May!B2:B3)", "=B2+1", "=B2", "=B2+C2"]
+    data = sheet_of([(1, ""), (2, ""), *((3, "", formula) for formula in totals + others)])
+    assert re.findall(r"row (\d+), ", refusal(data, claim=Payment)) == list("45678")
+    assert len(rows_of(data, "real_rows: [r4, r5, r6, r7, r8]", claim=Payment)) == 12
+
+
+def test_a_row_without_height_is_hidden() -> None:
+    source = zipfile.ZipFile(io.BytesIO(sheet_of([(1, ""), (2, "")])))
+    with zipfile.ZipFile(file := io.BytesIO(), "w") as archive:
+        for name in source.namelist():
+            archive.writestr(name, source.read(name).replace(b'<row r="3"', b'<row r="3" ht="0"'))
+    assert "row 3 is hidden" in refusal(file.getvalue(), claim=Payment)
+
+
+def exported(format: str, rows: list[Any], state: str = "failed") -> bytes:
+    item = dict.fromkeys(("result", "unavailable", "started_at_s", "finished_at_s"))
+    item |= {"state": state, "error": "amount", "attempts": 1, "usd_micro": 0}
+    with ItemTable(format) as items:
+        page: Any = [item | {"index": index, "input": row} for index, row in enumerate(rows)]
+        items.add({"task": "pay", "next": None, "items": page})
+        items.write(file := io.BytesIO())
+    return file.getvalue()
+
+
+@pytest.mark.parametrize("keys", ["", 'decimal: ",", columns: {amount: Betrag}', "columns: {id: input.id}"])
+@pytest.mark.parametrize("format", ["csv", "xlsx", "jsonl", "parquet"])
+def test_an_export_gives_the_rows_that_were_submitted(format: str, keys: str) -> None:
+    ids = ["+4179", "-A1", "@b", "=1+1", "'=x", "''+x", "'q", "007", "-5", "'-5", "a\nb"]
+    rows = [{"id": id, "amount": "-1.234" if at else "1.234"} for at, id in enumerate(ids)]
+    assert rows_of(exported(format, rows), keys, claim=Payment) == rows
+
+
+def test_an_export_may_be_empty_or_saved_again_and_warns_of_rows_that_have_acted() -> None:
+    assert rows_of(exported("csv", [])) == []
+    data = exported("csv", [{"id": "a", "amount": "1.234"}], "succeeded")
+    assert "may be 1.234 or 1234" in refusal(data.replace(b",", b";"), claim=Payment)
+    assert rows_of(data, "columns: {note: error}", claim=Payment)[0]["note"] == "amount"
+    given = {"claims": {"file": "all.csv", "base64": base64.b64encode(data).decode()}}
+    [warning] = with_tables(plan_of(), given, manifests(claim=Payment))[1]
+    assert "have succeeded or are under way" in warning
+
+
+@pytest.mark.parametrize("limits", [{"decimal_places": 2}, {"max_digits": 5, "decimal_places": 2, "gt": 0}])
+@pytest.mark.parametrize("cell", ["19.99", "0.07", "999.990", "19.995", "1000", "-1000", "-1", "1e2"])
+def test_the_digits_of_a_decimal_are_checked_as_pydantic_does(limits: Any, cell: str) -> None:
+    adapter = TypeAdapter(Annotated[Decimal, Field(**limits)])
+    converter = Column.of(adapter.json_schema(schema_generator=WithDigits))
+    try:
+        adapter.validate_python(cell)
+    except ValueError:
+        with pytest.raises(Mistake):
+            converter.value(cell, ".")
+    else:
+        assert Decimal(converter.value(cell, ".")) == Decimal(cell)
+
+
+def test_a_capability_declares_the_digits_of_its_decimals() -> None:
+    class Till(aip.Agent):
+        @aip.capability
+        async def pay(self, amount: Annotated[Decimal, Field(decimal_places=2)]) -> None: ...
+
+    given = {"claims": [{"x": "19.99"}, {"x": "19.995"}]}
+    with pytest.raises(TableInvalid, match=r"1 mistake.*\n.*index 1.*not a multiple of 0\.01"):
+        with_tables(plan_of("", '{amount: "${{ item.x }}"}'), given, {"payer": manifest(Till)})

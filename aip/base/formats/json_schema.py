@@ -520,9 +520,11 @@ def _is_multiple(value: float, divisor: float) -> bool:
         quotient = value / divisor
     except OverflowError:  # An integer beyond the range of floats.
         quotient = inf
-    if abs(quotient) == inf:
-        return (Fraction(value) / Fraction(divisor)).denominator == 1
-    return quotient == int(quotient)
+    if abs(quotient) < inf and quotient == int(quotient):
+        return True
+    # JSON's numbers are decimal, so 19.99 is a multiple of 0.01, although the quotient of their floats is not whole.
+    dividend, step = (Fraction(str(part) if isinstance(part, float) else part) for part in (value, divisor))
+    return dividend % step == 0
 
 
 def _is_known(value: Any) -> bool:

@@ -52,7 +52,8 @@ def check_format(format: str) -> None:
     if format not in MEDIA_TYPES:
         endings = ", ".join(f".{known}" for known in MEDIA_TYPES)
         raise UsageError(
-            f"cannot write a table as {format[:20]!r}", hint=f"let the file's name end in one of {endings}"
+            f"cannot write a table as {format[:20]!r}: the formats are {endings}",
+            hint="let the file's name end in one of these",
         )
     if format in _LIBRARIES and not find_spec(_LIBRARIES[format]):
         raise missing("tables", f"writing .{format}", "write .csv or .jsonl")
@@ -88,12 +89,18 @@ def _text(value: Any) -> str:
     return value if isinstance(value, str) else _json(value)
 
 
+def unguarded(cell: Any) -> Any:
+    """Return a cell of a CSV file that was written here, without the apostrophe that guards a formula."""
+    return cell[1:] if isinstance(cell, str) and cell[:1] == "'" and _needs_guard(cell[1:]) else cell
+
+
+def _needs_guard(text: str) -> bool:
+    # A text that looks guarded already gets another apostrophe, so that `unguarded` can always remove one.
+    return text.lstrip("'").lstrip().lstrip("\ufeff").startswith(FORMULA) and not _NEGATIVE.fullmatch(text)
+
+
 def _csv_cell(value: Any) -> str:
-    if (
-        isinstance(value, str)
-        and value.lstrip().lstrip("\ufeff").startswith(FORMULA)
-        and not _NEGATIVE.fullmatch(value)
-    ):
+    if isinstance(value, str) and _needs_guard(value):
         return f"'{value}"
     return "" if value is None else _text(value)
 

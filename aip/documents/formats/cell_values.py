@@ -14,10 +14,14 @@ from decimal import Decimal
 from functools import cache
 from typing import NamedTuple
 
+from aip.documents.document import AS_STORED, Display
+
 # The built-in number formats by id (ECMA-376, 18.8.30), simplified to what determines a value's type.
 BUILT_IN = {
     **dict.fromkeys((2, 4, 7, 8, 39, 40, 43, 44), "0.00"),
-    **dict.fromkeys((9, 10, 67, 68), "0%"),
+    **dict.fromkeys((1, 3, 5, 6, 37, 38, 41, 42), "0"),
+    **dict.fromkeys((9, 67), "0%"),
+    **dict.fromkeys((10, 68), "0.00%"),
     **dict.fromkeys((14, 15, 16, 17, 22, *range(27, 32), 36, *range(50, 59), *range(71, 75), 77, 81), "yyyy"),
     **dict.fromkeys((18, 19, 20, 21, 32, 33, 34, 35, 45, 47, 75, 76, 78, 80), "h:mm"),
     **dict.fromkeys((46, 79), "[h]:mm"),
@@ -32,6 +36,8 @@ _PIECE = re.compile(
 )
 _CONDITION = re.compile(r"\[(<=|>=|<>|<|>|=)\s*(-?\d+\.?\d*)\]")
 _COLOUR = re.compile(r"(?i)\[(?:(red|color ?0?3)|black|blue|cyan|green|magenta|white|yellow|color ?\d+)\]")
+# A format such as `0"."00` shows cents as an amount.
+_WRITTEN_POINT = re.compile(r'[0#](?:"[.,]"|\\[.,])[0#]{1,2}(?![0#]|["\\]?[.,])')
 COMPARE = {
     "<": operator.lt,
     "<=": operator.le,
@@ -54,6 +60,8 @@ class _Section(NamedTuple):
     is_scaled: bool = False
     has_minus: bool = False  # True for a minus sign, or for parentheses that mark a negative.
     colour: str = ""
+    places: int | None = None  # The most decimals of the value that are shown, if the format rounds.
+    words: str = ""  # The text that the format shows beside the digits.
 
 
 def digits(value: float, decimals: int = 0, scale: int = 0) -> str:
@@ -88,6 +96,33 @@ def cell_text(value: float, code: str = "", is_1904: bool = False) -> str:
     if section.mask and 0 <= value < 1e16 and value == int(value):
         return _masked(str(int(value)), section.mask)
     return f"{digits(value, section.decimals)} {section.unit}".rstrip()
+
+
+def display_of(value: float, code: str, is_sum: bool = False) -> Display:
+    """Return how the number format `code` shows a value."""
+    section, first, differs_in = _section_for(value, code), _sections(code)[0], ""
+    # Red, or a word that positive values lack, such as CR, marks a negative value too.
+    is_signed = (
+        section.colour == "red" or re.search("[-−(]", section.words) or section.unit not in ("", first.unit)
+    )
+    lacks_sign = value < 0 and section is not first and not first.condition and not is_signed
+    if section.is_scaled or _WRITTEN_POINT.search(code):
+        differs_in = "scale"
+    elif lacks_sign or (value and distortion(code) == REVERSED):
+        differs_in = "sign"
+    places = None if section.places is None or round(value, section.places) == value else section.places
+    return AS_STORED if (display := Display(places, differs_in, is_sum)) == AS_STORED else display
+
+
+def adds_up(formula: str, column: str) -> bool:
+    """Return whether a formula of Excel or OpenDocument adds up cells of the column with these letters, and of no other."""
+    formula = re.sub(r"^of:=|\[?(?<![\w'])\.(?=[$A-Z])|[\]$ ]", "", formula)
+    if re.fullmatch(
+        r"SUBTOTAL\((?:10)?9,\w*\[[^@\[]+\)", formula
+    ):  # This is the total row of an Excel table.
+        return True
+    is_sum = re.search(r"\b(?:SUM|SUBTOTAL|AGGREGATE)\(|^\+?[A-Z]+\d+(?:\+[A-Z]+\d+)+$", formula)
+    return bool(is_sum) and set(re.findall(r"([!.]?\b[A-Z]{1,3})\d+\b", formula)) == {column}
 
 
 def format_colour(value: float, code: str) -> str:
@@ -197,6 +232,7 @@ def _section(pieces: list[str]) -> _Section:
     decimals = (
         len(match[1]) if (match := re.search(r"\.(0+)", codes)) and not is_scaled and "^" not in codes else 0
     )
+    places = len(re.findall("[0#?]", codes.partition(".")[2])) + 2 * (kind == "percent")
     return _Section(
         kind,
         unit if re.search(r"[^\s.,*-]", unit) else "",
@@ -206,4 +242,6 @@ def _section(pieces: list[str]) -> _Section:
         bool(is_divided) and not is_code,
         bool(re.match(r"[-−(]", words.strip())) and kind != "word" and not is_code,
         colour,
+        None if kind == "word" or re.search("[/^]", codes) else places,
+        words,
     )

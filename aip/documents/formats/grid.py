@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import islice, pairwise
 
-from aip.documents.document import SHEET, Refusal
+from aip.documents.document import AS_STORED, SHEET, Display, Refusal
 from aip.documents.formats.markup import SIDE_BY_SIDE, Omissions, paragraph
 
 CELLS_MAX = (
@@ -46,7 +46,7 @@ class Grid:
     gives_cells = False  # The parser process sets this while it reads a workbook for `Reader.sheets`.
 
     def __init__(self) -> None:
-        self.numbers: set[tuple[int, int]] = set()  # The cells of a sheet that store a number.
+        self.numbers: dict[tuple[int, int], Display] = {}  # The cells of a sheet that store a number.
         self.rows: defaultdict[int, dict[int, str]] = defaultdict(dict)
         self.merges: list[tuple[int, int, int, int]] = []
         self.hidden_rows: set[int] = set()
@@ -109,11 +109,12 @@ class Grid:
         width = max((max(self.rows[row]) + 1 for row in rows), default=0)
         if len(rows) * width > CELLS_MAX:
             raise Refusal("bomb")
-        texts = ((row, (self.rows[row].get(column, "") for column in range(width))) for row in rows)
-        cells = [
-            (row, [[text] if (row, column) in self.numbers else text for column, text in enumerate(line)])
-            for row, line in texts
-        ]
+
+        def cell(row: int, column: int) -> object:
+            text, display = self.rows[row].get(column, ""), self.numbers.get((row, column))
+            return text if display is None else [text] if display == AS_STORED else [text, *display]
+
+        cells = [(row, [cell(row, column) for column in range(width)]) for row in rows]
         sheet = {"name": name, "is_hidden": is_hidden, "rows": cells, "merges": self.merges}
         return SHEET + json.dumps(sheet | {"hidden_rows": list(self.hidden_rows)}, ensure_ascii=False)
 

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator
 from decimal import Decimal
 from xml.etree.ElementTree import Element
 
-from aip.documents.document import Document, Refusal
-from aip.documents.formats.cell_values import SCALED, digits, duration
+from aip.documents.document import Display, Document, Refusal
+from aip.documents.formats.cell_values import SCALED, adds_up, digits, duration
 from aip.documents.formats.grid import CELLS_MAX, Grid
 from aip.documents.formats.markup import (
     CHECKED,
@@ -30,7 +30,7 @@ from aip.documents.formats.markup import (
     paragraph,
 )
 from aip.documents.formats.package import NOTHING, Package, child, integer
-from aip.documents.formats.red_cells import Area, Rule, apply_rules, areas_of, condition
+from aip.documents.formats.red_cells import Area, Rule, apply_rules, areas_of, cell_name, condition
 from aip.documents.formats.sheets import COLUMNS_MAX, workbook
 
 _THINGS = {
@@ -379,7 +379,9 @@ class _OpenDocument:
                     for across in range(column, column + count):
                         grid.put(down, across, blocks, *size)
                         if grid.gives_cells and cell.get("value"):
-                            grid.numbers.add((down, across))
+                            grid.numbers[down, across] = self._display(
+                                cell, name, (row, column) in grid.reds, across
+                            )
                     if line.get("visibility", "visible") != "visible":
                         grid.hidden_rows.add(down)
             column += count
@@ -435,6 +437,22 @@ class _OpenDocument:
             elif node.tag != "p":
                 self._floating += list(self._block(node))
         return paragraph(text)
+
+    def _display(self, cell: Element, name: str, is_shown_red: bool, column: int) -> Display:
+        """Return how a cell shows its number. Unlike Excel's formats, this one stores the text that is shown."""
+        value, shown = float(cell.get("value", "")), "".join(child(cell, "p").itertext())
+        code = self._styles.get(
+            ("data", self._property("table-cell", name, ".", "data-style-name") or ""), NOTHING
+        )
+        number = child(code, "number")
+        places = integer(number.get("decimal-places"), 20) + 2 * (cell.get("value-type") == "percentage")
+        is_scaled = number.get("display-factor", "1") != "1" or number.findtext("embedded-text") in (".", ",")
+        lacks_sign = value < 0 and shown and not (is_shown_red or re.search("[-−(]", shown))
+        return Display(
+            None if round(value, places) == value else places,
+            "scale" if is_scaled else "sign" if lacks_sign else "",
+            adds_up(cell.get("formula", ""), cell_name(0, column)[:-1]),
+        )
 
     def _stored(self, cell: Element, shown: str, name: str, grid: Grid) -> str:
         kind = cell.get("value-type")

@@ -15,7 +15,14 @@ from typing import Any
 import xlrd
 
 from aip.documents.document import Document, Refusal
-from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text, distortion, format_colour
+from aip.documents.formats.cell_values import (
+    BUILT_IN,
+    ERRORS,
+    cell_text,
+    display_of,
+    distortion,
+    format_colour,
+)
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import Omissions, Style, is_red, joined
 from aip.documents.formats.red_cells import OPERATORS, Area, Rule, apply_rules, comparison
@@ -75,7 +82,7 @@ def _grid(book: Any, sheet: Any) -> Grid:
                 code = getattr(book.format_map.get(look.format_key), "format_str", None)
                 text = cell_text(cell.value, code or BUILT_IN.get(look.format_key, ""), bool(book.datemode))
                 grid.distortions.add(distortion(code or ""))
-                grid.numbers.add((row, column))
+                grid.numbers[row, column] = display_of(cell.value, code or BUILT_IN.get(look.format_key, ""))
                 colour = format_colour(cell.value, code or "") or colour
             elif cell.ctype == xlrd.XL_CELL_BOOLEAN:
                 text = "TRUE" if cell.value else "FALSE"

@@ -10,7 +10,14 @@ from collections.abc import Iterator
 from struct import unpack_from
 
 from aip.documents.document import Document
-from aip.documents.formats.cell_values import BUILT_IN, ERRORS, cell_text, distortion, format_colour
+from aip.documents.formats.cell_values import (
+    BUILT_IN,
+    ERRORS,
+    cell_text,
+    display_of,
+    distortion,
+    format_colour,
+)
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import Omissions
 from aip.documents.formats.package import Package
@@ -112,7 +119,7 @@ def _grid(package: Package, part: str, strings: list[str], looks: list[str], is_
             text = cell_text(value, code := looks[look] if look < len(looks) else "", is_1904)
             grid.distortions.add(distortion(code))
             if grid.gives_cells:
-                grid.numbers.add((row, unpack_from("<I", record)[0]))
+                grid.numbers[row, unpack_from("<I", record)[0]] = display_of(value, code)
             if format_colour(value, code) == "red":
                 grid.reds.add((row, unpack_from("<I", record)[0]))
         elif kind == _SHARED_STRING:

@@ -8,9 +8,16 @@ from colorsys import hls_to_rgb, rgb_to_hls
 from contextlib import suppress
 from xml.etree.ElementTree import Element
 
-from aip.documents.document import Document
+from aip.documents.document import AS_STORED, Document
 from aip.documents.formats import xlsb
-from aip.documents.formats.cell_values import BUILT_IN, cell_text, distortion, format_colour
+from aip.documents.formats.cell_values import (
+    BUILT_IN,
+    adds_up,
+    cell_text,
+    display_of,
+    distortion,
+    format_colour,
+)
 from aip.documents.formats.grid import Grid
 from aip.documents.formats.markup import PLAIN, Omissions, Style, is_red, is_symbolic, joined
 from aip.documents.formats.package import NOTHING, Package, child, integer, is_on
@@ -154,7 +161,7 @@ class _Workbook:
         ]
 
     def _row(self, element: Element, row: int, grid: Grid) -> None:
-        if is_on(element.get("hidden")):
+        if is_on(element.get("hidden")) or re.fullmatch(r"0(?:\.\d*)?", element.get("ht", "")):
             grid.hidden_rows.add(row)
         column = -1
         for cell in element:
@@ -168,7 +175,12 @@ class _Workbook:
                     if self._is_red(cell, code):
                         grid.reds.add((row, column))
                     if cell.get("t", "n") == "n" and grid.gives_cells:
-                        grid.numbers.add((row, column))
+                        formula, grid.numbers[row, column] = cell.findtext("f"), AS_STORED
+                        is_sum = bool(formula and adds_up(formula, cell_name(0, column)[:-1]))
+                        with suppress(ValueError):
+                            grid.numbers[row, column] = display_of(
+                                float(cell.findtext("v", "")), code, is_sum
+                            )
                     if code and cell.get("t", "n") == "n":
                         grid.distortions.add(distortion(code))
 

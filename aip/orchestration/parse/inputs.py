@@ -364,6 +364,7 @@ _TABLE_KEYS = {
         "These fields of a table's rows come from columns with other names, as in `{amount: Betrag}`.",
     ),
     "ignore": Key(texts(), "A table leaves out the columns with these names."),
+    "real_rows": Key(texts(), "A table's rows with one of these texts in a cell are not refused as totals."),
 }
 
 INPUT = map_of(

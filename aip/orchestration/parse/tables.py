@@ -20,17 +20,26 @@ from __future__ import annotations
 
 import base64
 import binascii
-import math
-import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from ...base.formats.json_schema import UNKNOWN, resolved, violations, with_definitions
+from ...base.formats.table_writers import unguarded
 from ...base.formats.text_file import nearest
 from ...documents.reader import FILE_BYTES_MAX
-from ...documents.table import Fault, Table, TableInvalid, TableOptions, column_key, of_records, read_table
+from ...documents.table import (
+    EXPORT_COLUMNS,
+    Fault,
+    Table,
+    TableInvalid,
+    TableOptions,
+    column_key,
+    of_records,
+    read_table,
+)
+from ...documents.table_doubts import split_amounts, totals
 from ...documents.table_values import DATES, NUMBERS, Column, Mistake
 from ...errors import AIPError
 from ...runtime import codec
@@ -42,7 +51,6 @@ STORED_BYTES_MAX = 64 * 2**20  # A run's inputs travel to the orchestrator in on
 CELL_CHARS_MAX = 40  # A mistake quotes this much of its cell.
 
 _EMPTY = "is empty"
-_TOTAL = re.compile(r"(?i)(?:grand )?totals?|sum|summe|gesamt(?:summe)?|totale|totaal|somme")
 
 Manifests = Mapping[str, Mapping[str, Any]]
 
@@ -254,14 +262,52 @@ class _Rows:
         self.warnings: list[str] = []
         self._mistakes: list[dict[str, Any]] = []
         self._count = 0
+        self._is_own = (
+            False  # Whether the table is an export that no spreadsheet has saved in its own locale.
+        )
+        if EXPORT_COLUMNS.issubset(table.header):
+            self._take_inputs()
+
+    def _take_inputs(self) -> None:
+        """Reduce an export to the rows that were submitted, and to those of its other columns that the plan asks for."""
+        table, named, header = self.table, self._options.columns, self.table.header
+        required = (key for key, use in self._uses.fields.items() if use.is_required and not use.defaults)
+        asked = {
+            column_key(named.get(key, key)): key
+            for key in (*named, *required)
+            if f"input.{key}" not in header or named.get(key, "").startswith(("input.", "result"))
+        }
+        keys = {
+            place: key
+            for place, name in enumerate(header if table.rows else ())
+            if (key := asked.get(column_key(name)))
+            or (name.startswith("input.") and (key := name.removeprefix("input.")) not in asked.values())
+        }
+        states = (cells[header.index("state")] for _, cells in table.rows)
+        if count := sum(state in ("succeeded", "running", "waiting") for state in states):
+            self.warnings.append(
+                f"{table.name}: {count:,} of its rows have succeeded or are under way in the exported run, and run "
+                "again here; export with `--state failed` to leave them out"
+            )
+        rows = [
+            (number, [unguarded(cells[place]) if table.delimiter else cells[place] for place in keys])
+            for number, cells in table.rows
+        ]
+        self.table = table._replace(header=[*keys.values()], rows=rows)
+        self._is_own = table.delimiter in ("", ",")
+        self._options = replace(
+            self._options, columns={}, decimal="" if self._is_own else self._options.decimal
+        )
 
     def converted(self, is_python: bool) -> list[dict[str, Any]]:
-        places = self._places() if self.table.header else {}
+        places = self._places() if self.table.header or self.table.rows else {}
         self._raise_mistakes()
         fields = {key: self._uses.fields.get(key, _Field()) for key in places}
         for wanted in fields.values():
             wanted.columns = wanted.columns or [Column.of(True)]
-        self._settle({places[key]: wanted.columns[0] for key, wanted in fields.items()}, is_python)
+        self._settle(
+            {places[key]: wanted.columns[0] for key, wanted in fields.items()}, is_python or self._is_own
+        )
         absent = {
             key: use.defaults[0]
             for key, use in self._uses.fields.items()
@@ -281,12 +327,17 @@ class _Rows:
                 if row.get(key) is UNKNOWN:
                     del row[key]
         self._raise_mistakes()
-        if rows[2:] and any(_TOTAL.fullmatch(str(cell).rstrip(":")) for cell in self.table.rows[-1][1]):
-            for key in (key for key, wanted in fields.items() if wanted.columns[0].kind in NUMBERS):
-                *others, last = (float(row.get(key) or 0) for row in rows)
-                if last and math.isclose(last, math.fsum(others), rel_tol=1e-4):
-                    message = "is the total of the rows above, and would count as one more: delete this row"
-                    self._note(self.table.rows[-1][0], self.table.header[places[key]], message)
+        kinds = {places[key]: wanted.columns[0].kind for key, wanted in fields.items()}
+        amounts = (
+            [float(row.get(key) or 0) for row in rows] for key in places if kinds[places[key]] in NUMBERS
+        )
+        for number, place, message in (
+            *totals(self.table.rows, amounts, self._options.real_rows),
+            *split_amounts(
+                self.table.rows, kinds if self.table.delimiter == "," and not self._is_own else {}
+            ),
+        ):
+            self._note(number, self.table.header[place], message)
         self._raise_mistakes()
         return rows
 
