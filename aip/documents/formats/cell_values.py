@@ -117,9 +117,8 @@ def display_of(value: float, code: str, is_sum: bool = False) -> Display:
 def adds_up(formula: str, column: str) -> bool:
     """Return whether a formula of Excel or OpenDocument adds up cells of the column with these letters, and of no other."""
     formula = re.sub(r"^of:=|\[?(?<![\w'])\.(?=[$A-Z])|[\]$ ]", "", formula)
-    if re.fullmatch(
-        r"SUBTOTAL\((?:10)?9,\w*\[[^@\[]+\)", formula
-    ):  # This is the total row of an Excel table.
+    # The total row of an Excel table names its column.
+    if re.fullmatch(r"SUBTOTAL\((?:10)?9,\w*\[[^@\[]+\)", formula):
         return True
     is_sum = re.search(r"\b(?:SUM|SUBTOTAL|AGGREGATE)\(|^\+?[A-Z]+\d+(?:\+[A-Z]+\d+)+$", formula)
     return bool(is_sum) and set(re.findall(r"([!.]?\b[A-Z]{1,3})\d+\b", formula)) == {column}
