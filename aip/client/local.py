@@ -35,7 +35,7 @@ from ..runtime.new_message import MADE_UP
 from ..storage import stores
 from ..storage.settings import DatabaseSettings, Home
 from .api.operation import Operation
-from .api.platform import PlatformAPI
+from .api.platform import PlanSource, PlatformAPI
 from .interface import (
     CallRequest,
     Json,
@@ -436,13 +436,10 @@ class Platform(LocalConnection, PlatformAPI):
 
     # Runs -----------------------------------------------------------------------------------------------------------
 
-    def _spec_of(
-        self, plan: Path | Mapping[str, Any], inputs: Json | None, by: str = "", **more: Any
-    ) -> RunSpec:
+    def _spec_of(self, plan: PlanSource, inputs: Json | None, by: str = "", **more: Any) -> RunSpec:
         from .deployment.plan_source import spec_of
-        from .http_values import carried
 
-        return spec_of(self, plan, carried(inputs), by, **more)
+        return spec_of(self, plan, inputs, by, **more)
 
     def _rehearse(self, plan_path: Path, inputs: Json | None, options: Json) -> str:
         from .deployment.rehearsal import rehearsal_of
@@ -452,7 +449,7 @@ class Platform(LocalConnection, PlatformAPI):
 
     def _submit(
         self,
-        plan_path: Path | Mapping[str, Any],
+        plan_path: PlanSource,
         inputs: Json,
         key: str,
         by: str,
@@ -773,7 +770,11 @@ class Platform(LocalConnection, PlatformAPI):
             purpose: A text that appears in both projects' account statements.
             id: An idempotency key. Pass the same `id` in a retry, so that the payment is made only once.
         """
-        return self.get(self.bank.pay(source, target, usd_micro, by=whoami(), purpose=purpose, id=id))
+
+        async def pay() -> Receipt:
+            return await self.bank.pay(source, target, usd_micro, by=whoami(), purpose=purpose, id=id)
+
+        return self.get(pay())
 
     # Deployment -----------------------------------------------------------------------------------------------------
 

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from ..transactions import Transaction
     from ..users import NamedUser, UserClient, UserId, UserRole
 
+type PlanSource = Path | Mapping[str, Any]
+
 
 class Transport(RunStreams, Protocol):
     """The methods that `Platform` and `RemotePlatform` each implement."""
@@ -115,7 +117,7 @@ class Transport(RunStreams, Protocol):
 
     def _submit(
         self,
-        plan_path: Path | Mapping[str, Any],
+        plan_path: PlanSource,
         inputs: Json,
         key: str,
         by: str,

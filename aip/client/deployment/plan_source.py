@@ -18,6 +18,7 @@ from ...base.ids import NOTEBOOK
 from ...errors import UsageError
 from ...migrations.versions import API_VERSION
 from ...orchestration.parse import parse
+from ..http_values import carried
 from ..interface import whoami
 from . import build, plan_code
 
@@ -120,7 +121,7 @@ def spec_of(
     """Check a plan, store its code, and return the spec of a run. `more` is passed to `build.prepare`."""
     from aip.actors.launch.forked_inspection import forked_inspections
 
-    home = platform.home
+    home, inputs = platform.home, carried(inputs)
     if isinstance(plan, Path):
         source, file, folder = build.read_plan(plan), str(plan), plan.resolve().parent
     else:

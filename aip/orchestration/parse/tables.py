@@ -293,7 +293,7 @@ class _Rows:
             (number, [unguarded(cells[place]) if table.delimiter else cells[place] for place in keys])
             for number, cells in table.rows
         ]
-        self.table = table._replace(header=[*keys.values()], rows=rows)
+        self.table = table._replace(header=[key or "" for key in keys.values()], rows=rows)
         self._is_own = table.delimiter in ("", ",")
         self._options = replace(
             self._options, columns={}, decimal="" if self._is_own else self._options.decimal

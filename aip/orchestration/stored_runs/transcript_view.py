@@ -65,9 +65,9 @@ def view(log: Log, *, whole: bool = False) -> TranscriptView:
         _check_whole(log, transcript)
     outcome, first = transcript.outcome, next(iter(transcript.attempts), None)
     granted = Grants.in_labels(log.work.labels)
-    return {  # type: ignore[typeddict-item]  # mypy does not see that the summary lacks the optional keys.
+    return {
         "version": VERSION,
-        **summary(log, transcript),
+        **summary(log, transcript),  # type: ignore[typeddict-item]  # The summary lacks the optional totals.
         "rating": "",
         "comment": "",
         "trace": TraceContext.of(log.work).as_text(),
