@@ -182,7 +182,6 @@ def _with_current_totals(
 
     wanted_sums = tuple(Sum(key, 0, period) for key, period in periods.items())
     query = Query(conversation_name("", ""), "", "", False, wanted_sums, (), ())
-    sums = platform.get(platform.rule_memory.recall(query)).totals
     parts = (
         platform.get(platform.broker.waiting_sums([*periods])) if stores.has_messages(platform.home) else []
     )
@@ -193,6 +192,8 @@ def _with_current_totals(
     for key, calls, amount in parts:
         before = waiting.get(key, (0, 0))
         waiting[key] = before[0] + calls, before[1] + amount
+    # The sums are read last, so that they have a call which stops waiting and runs meanwhile.
+    sums = platform.get(platform.rule_memory.recall(query)).totals
     return [as_of_now(row, sums, waiting) if row.get("totals") else row for row in rows]
 
 

@@ -28,12 +28,13 @@ from ..runtime.guard.conversations import conversation_owner
 from ..runtime.guard.credential import person_of
 from ..runtime.guard.question import questions_in
 from ..runtime.guard.waiting import row_of, shown as shown_of
+from ..runtime.outages import outside_cause
 from ..runtime.waits import ApprovalWait, ExternalEventWait, QuestionWait, combined
 from .approvals import waits_of
 from .failures import STALLED_AFTER_S
 from .message_limits import KEPT_S
 from .messages import Messages
-from .states import AGAIN, ENDED, FRESH, Message, MessageProgress, State, Wait, age_from, unheld
+from .states import AGAIN, ENDED, FRESH, WAITING, Message, MessageProgress, State, Wait, age_from, unheld
 from .topics import Subscription
 from .wait_index import asks, open_waits
 from .webhooks import Webhook
@@ -69,7 +70,17 @@ def listed_with_cause(message: Message, progress: MessageProgress, is_dead_lette
     if progress.state in (State.FAILED, State.REFUSED, State.EXPIRED) and (error := progress.error):
         row["cause"], row["is_dead_letter"] = error.code, is_dead_letter
         row["reason"] = error.message[:ERROR_CHARS_MAX] + "…" * (len(error.message) > ERROR_CHARS_MAX)
+    elif progress.state is State.SCHEDULED and progress.error and "order" in progress.error.details:
+        row["waits_for"], row["order"] = "lift", str(progress.error.details.get("target", ""))
+    elif progress.state in (*WAITING, State.ACCEPTED) and (awaited := _awaited(message, progress)):
+        row["waits_for"] = awaited
     return row
+
+
+def _awaited(message: Message, progress: MessageProgress) -> str | None:
+    if progress.state is not State.ACCEPTED and (waits := open_waits(message, progress)):
+        return next((wait.kind for wait in waits if wait.kind != "sleep"), "event")
+    return outside_cause(progress.error) if progress.is_stalled and progress.error else None
 
 
 def whole(message: Message, progress: MessageProgress) -> MessageView:

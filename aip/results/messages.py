@@ -29,6 +29,10 @@ class MessageRow(TypedDict):
     is_dead_letter: NotRequired[
         bool
     ]  # It is there beside `cause`, and says whether the inbox lists the message.
+    # In a list, a waiting message has one of `approval`, `question`, `doubt`, `restored`, `event`, `lift`, `outage`, `key`,
+    # `budget` and `pause`, unless it waits only for a time.
+    waits_for: NotRequired[str]
+    order: NotRequired[str]  # The target of the kill order for whose lift the message waits.
     clean_up_of: NotRequired[str]  # The id of the message whose work this message cancels.
     next: NotRequired[
         str

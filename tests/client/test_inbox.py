@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+import httpx2
 import pytest
 import uvicorn
 from children_kit import until
@@ -245,6 +246,13 @@ def test_a_payment_amid_the_decisions_never_lifts_the_sum_above_the_approved_tot
     shop.settle()
     (asked,) = shop.platform.inbox()
     assert (len(shop.ledger), asked["id"] in ids) == (2, False)
+    headers = {"Authorization": f"Bearer {shop.key('user:auditor', 'admin')}"}
+
+    def marked():
+        rows = httpx2.get(f"{shop.url}/v1/inbox/history?all=true", headers=headers, timeout=60).json()
+        return [row["id"].partition("/")[0] for row in rows if row["is_asked_again"]]
+
+    assert until(marked) == [asked["message"]]
 
 
 def test_an_empty_or_ambiguous_selection_is_refused(shop):
@@ -412,7 +420,7 @@ def test_the_console_shows_the_total_of_a_selection_and_decides_it(shop):
         )
         page.get_by_role("link", name="Inbox").first.click()
         for opens, shown, confirms, said in (
-            ("Approve…", "Together 30 in 3 calls", "Approve 3", "3 requests approved"),
+            ("Approve…", "It counts 3 of the 3 requests", "Approve 3", "3 requests approved"),
             ("Did not happen…", "page-5", "Record 2", "2 effects resolved"),
         ):
             page.get_by_label("Select all on this page").click()

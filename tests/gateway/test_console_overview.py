@@ -166,6 +166,23 @@ def test_each_count_of_the_backlog_has_its_list(office, busy):
     for kind, capability in {"ready": "wire", "running": "slow", "waiting": "large"}.items():
         listed = office.platform.messages(kind, agent="office")
         assert [message["capability"] for message in listed] == [capability] * row[kind]
+        awaited = {"ready": "outage", "waiting": "approval"}.get(kind)
+        assert {message.get("waits_for") for message in listed} == {awaited}
+
+
+def stopped_message(office):
+    """Return the row of a message that waits for the lift of an order on `office.till`."""
+    office.admin.post("/kill", json={"target": "office.till", "level": "pause"}).raise_for_status()
+    id = office.platform.send("office.till/stopped", {}, "ping")
+    office.admin.post("/kill", json={"target": "office.till"}).raise_for_status()
+    return until(lambda: [row for row in office.platform.messages("scheduled") if row["message"] == id])[0]
+
+
+def test_a_message_names_the_order_for_whose_lift_it_waits(office):
+    row = stopped_message(office)
+    assert (row["waits_for"], row["order"]) == ("lift", "office.till")
+    office.admin.post("/kill/lift", json={"target": "office.till"}).raise_for_status()
+    assert office.platform.wait(row["message"]) == "pong"
 
 
 # The pages
@@ -222,13 +239,16 @@ def test_each_figure_of_the_first_page_leads_to_its_rows(office, busy, enter, ex
         service.get_by_role("link", name=name).first.click()
         expect(page.locator("table.calls tbody tr")).to_have_count(rows)
         page.go_back()
-    service.get_by_role("link", name="Failed: 4").click()
-    expect(page.locator("main")).to_contain_text("4 messages")
-    page.go_back()
-    waits = page.get_by_role("link", name=re.compile("Waits for you: [1-9]"))
-    total = int(waits.inner_text())
-    waits.click()
-    expect(page.locator(".items li")).to_have_count(total)
+    figures = page.locator("main dd a")
+    expect(figures).to_have_count(8)
+    for label in [figure.get_attribute("aria-label") for figure in figures.all()]:
+        page.get_by_role("link", name=label, exact=True).click()
+        expect(page.locator("h1")).not_to_have_text("Overview")
+        expect(page.locator("main").get_by_text("Reading")).to_have_count(0)
+        expect(page.locator("main tbody tr, .items li"), label).to_have_count(int(label.split()[-1]))
+        page.go_back()
+    problems.get_by_role("link", name="bank holds up 2").click()
+    expect(page.locator("tbody tr").filter(has_text="waits for the end of an outage")).to_have_count(2)
     page.go_back()
     problems.get_by_role("link", name=re.compile("has run for")).click()
     expect(page.get_by_role("complementary", name="Transcript")).to_contain_text("hang")
@@ -254,6 +274,19 @@ def test_an_order_shows_on_every_page_until_it_is_lifted(office, enter, expect):
         expect(page.get_by_role("alert")).to_contain_text(f"The order on {target} is lifted")
     expect(page.get_by_role("region", name="office").locator(".state")).to_contain_text("serving")
     assert office.platform.call("office.till/a", "ping") == "pong"
+
+
+@in_browser
+def test_a_lift_says_which_work_goes_on(office, enter, expect):
+    page, id = enter(), stopped_message(office)["message"]
+    page.goto(f"{office.url}?work=messages")
+    expect(page.get_by_text(id)).to_have_text(f"{id} · waits for the lift of the kill order on office.till")
+    page.get_by_role("button", name="Lift the order on office.till").click()
+    expect(page.get_by_role("dialog")).to_contain_text(
+        re.compile("Waiting work goes on at once.*1 message of this project waits", re.DOTALL)
+    )
+    page.get_by_role("dialog").get_by_role("button", name="Lift the order").click()
+    assert office.platform.wait(id) == "pong"
 
 
 @in_browser

@@ -4,6 +4,7 @@ import json
 import re
 import time
 import uuid
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -184,6 +185,52 @@ def test_an_admin_of_the_console_reaches_no_other_route_at_the_mount_or_at_a_gat
                 path
             )
         assert gateway.post("/mcp", headers=headers).status_code == 403
+
+
+def test_each_route_that_the_scripts_name_is_served_to_staff():
+    """A script's path is a text that begins with `/`, or with its variable `path`. Staff have no page of logins."""
+    segments, named = r"((?:/(?:[\w-]+|\$\{[^}]*\}))+)", set()
+    for file in (Path(aip.gateway.__file__).parent / "static").glob("*.js"):
+        if re.search(r"\d|^logins", file.name):
+            continue
+        source = re.sub(r"(?m)^\s*(//|/?\*).*|anonymous\('.*?'", "", file.read_text(encoding="utf-8"))
+        own = re.search(rf"const path(?:Of)? = (?:id => )?`{segments}", source)
+        start = own[1] if own else "/runs/${run}"
+        for prefix, path in re.findall(rf"(?:(`\$\{{path[^}}]*\}}|change\([`'])|[`']){segments}", source):
+            named.add(start + path if prefix else path)
+    assert named >= {"/status", "/runs/${encodeURIComponent(run)}/items/table"}
+    served = [f"/{path}" for paths in staff.ALLOWED.values() for path in paths.split()]
+    patterns = {path: re.sub(r"\$\{[^}]*\}", "[^/]+", path) for path in named - {"/logins"}}
+    assert [path for path in patterns if not any(re.fullmatch(patterns[path], one) for one in served)] == []
+
+
+class Doubler(aip.Agent):
+    @aip.capability
+    def double(self, number: int) -> int:
+        return 2 * number
+
+
+def test_a_role_reads_the_items_of_a_run_only_as_it_reads_them_on_the_runs_page(platform, enter):
+    task = {"for_each": "${{ [21] }}", "agent": "doubler", "capability": "double"}
+    run = platform.submit(
+        {
+            "apiVersion": "aip/v3",
+            "metadata": {"name": "doubles"},
+            "agents": {"doubler": Doubler},
+            "tasks": {"twice": {**task, "with": {"number": "${{ item }}"}}},
+        },
+        {},
+    )
+    while not platform.run(run)["finished_at_s"]:
+        time.sleep(0.02)
+    for role, status in {"approver": 403, "viewer": 200, "operator": 200, "admin": 200}.items():
+        ask = enter(role)
+        paths = "", "/tasks/twice/output", "/items", "/items/table"
+        _, output, items, table = answers = [ask(f"runs/{run}{path}") for path in paths]
+        assert [answer.status_code for answer in answers] == [status] * 4
+        if status == 200:
+            assert [row["result"] for row in items.json()["items"]] == [output.json()] == [42]
+            assert "42" in table.text
 
 
 def test_a_customers_login_opens_nothing_of_the_console(browser):

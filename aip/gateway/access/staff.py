@@ -43,6 +43,7 @@ ALLOWED = {
     "GET": """
         console/facts
         about project services spending runs runs/{run} runs/{run}/watch runs/{run}/graph runs/{run}/logs runs/{run}/files
+        runs/{run}/items runs/{run}/items/table
         runs/{run}/activity runs/{run}/rehearsal/report runs/{run}/tasks/{task} runs/{run}/tasks/{task}/effects
         runs/{run}/tasks/{task}/input runs/{run}/tasks/{task}/output messages transcripts transcripts/{id} transcripts/{id}/tree
         approvals inbox inbox/files/{sha256} inbox/context inbox/conversation inbox/history inbox/decision inbox/receipt

@@ -35,6 +35,7 @@ from ...governance.projects import Role
 from ...messaging.states import Decided
 from ...orchestration.machine.run_tasks import QUESTION_SUFFIX
 from ...runtime import codec
+from ...runtime.guard.approval import asked_again
 from ...runtime.guard.waiting import parsed_arguments, row_of, shown
 from ...runtime.waits import DOUBT
 from ...storage.settings import Home
@@ -60,7 +61,8 @@ class DecisionRow(TypedDict):
     """One past decision.
 
     `decision` is `approved`, `denied`, `expired` or `correction refused` for an approval, `answered` or `declined` for a
-    question, and `happened` or `did not happen` for an effect in doubt.
+    question, and `happened` or `did not happen` for an effect in doubt. `is_asked_again` says that an approval has not let
+    its call run, since a rule's sum was higher than the approver had seen.
     """
 
     id: str
@@ -73,6 +75,7 @@ class DecisionRow(TypedDict):
     capability: str
     rule: str
     is_corrected: bool
+    is_asked_again: bool
     correction: str
     comment: str
     has_receipt: bool
@@ -218,9 +221,9 @@ class Decisions:
             and self._is_approver(caller.project.tenant, approvers, False)
         )
 
-    def _is_reopened(self, entry: Entry) -> bool:
-        """Return whether the call's recipient has refused the decision's correction, and so has asked again."""
-        if not (digest := text_of(entry, "reopened")):
+    def _has_asked(self, entry: Entry, digest: str) -> bool:
+        """Return whether the work of a decision has asked for an approval with this `digest`."""
+        if not digest:
             return False
         if not is_of_message(entry["subject"]):
             return self.requests.has_asked(entry["subject"], digest)
@@ -247,10 +250,13 @@ class Decisions:
             agent = text_of(entry, "agent")
             kind = "question" if entry["kind"] == OF_MESSAGE else "approval"
             decision = _WORDS.get(text_of(entry, "decision"), text_of(entry, "decision"))
+        is_refused = self._has_asked(entry, text_of(entry, "reopened"))
+        may_be_summed = decision == "approved" and text_of(entry, "rule")
+        again = asked_again(text_of(entry, "digest")) if may_be_summed else ""
         return {
             "id": _id_of(entry),
             "kind": kind,
-            "decision": "correction refused" if self._is_reopened(entry) else decision,
+            "decision": "correction refused" if is_refused else decision,
             "at_s": entry["at"],
             "by": text_of(entry, "by"),
             "requested_by": text_of(entry, "person"),
@@ -258,6 +264,7 @@ class Decisions:
             "capability": text_of(entry, "capability") or text_of(entry, "effect") or text_of(entry, "task"),
             "rule": text_of(entry, "rule"),
             "is_corrected": bool(detail.get("is_corrected")),
+            "is_asked_again": self._has_asked(entry, again),
             "correction": _correction(entry) if is_party else "",
             "comment": text_of(entry, "comment") if is_party else "",
             "has_receipt": entry["kind"] == DECIDED,

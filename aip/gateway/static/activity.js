@@ -25,7 +25,7 @@ export function fares(state, health) {
 /** @param {Health} [health] */
 export const failures = health => joined([
   health?.failed && `${number(health.failed)} of the last ${count(health.turns, 'turn')} failed`,
-  !health?.failed && health?.failed_calls && `${count(health.failed_calls, 'call')} failed in the last hour`,
+  !health?.failed && health?.failed_calls && `${count(health.failed_calls, 'attempt')} failed in the last hour`,
   health?.damaged && `${count(health.damaged, 'transcript')} cannot be read`,
 ])
 

@@ -9,7 +9,7 @@ import {address, icon, joined, moment, person, text} from './parts.js'
  * @typedef {{agent: string, action: string, requester: string, approvals: Approval[], outcome: string, origin: string,
  *   entries: number[]}} Receipt
  * @typedef {{id: string, kind: string, decision: string, at_s: number, by: string, requested_by: string, agent: string,
- *   capability: string, is_corrected: boolean, correction: string, comment: string, has_receipt: boolean}} Decision
+ *   capability: string, is_corrected: boolean, is_asked_again: boolean, correction: string, comment: string, has_receipt: boolean}} Decision
  * @typedef {Decision & {record: string, question: string, arguments: any, answer: any}} DecisionView
  */
 
@@ -27,6 +27,7 @@ const MISSING = {
   private: 'What was asked belongs to a conversation. Only its approvers read it.',
   sealed: 'What was asked is encrypted, and this gateway lacks the key.',
 }
+const ASKED_AGAIN = 'Not run on this approval: the sum had grown, so it was asked again.'
 export const USUAL_QUESTION = 'May this be done?' // This default question is not shown, because it adds nothing to the buttons.
 
 /** @type {(words: string) => string} */
@@ -129,6 +130,7 @@ export function pastDecision(app, id, mayChange) {
       if (!found) return nothing
       return html`${found.question && found.question !== USUAL_QUESTION ? html`<p class="value">${text(found.question)}</p>` : nothing}
         ${facts([['Asked by', person(found.requested_by)], ['Agent', text(found.agent)], ['Decided by', person(found.by)], ['Time', moment(found.at_s)]])}
+        ${found.is_asked_again ? html`<p class="problem">${ASKED_AGAIN}</p>` : nothing}
         ${found.record in MISSING ? html`<p class="note">${MISSING[found.record]}</p>` : nothing}
         ${found.arguments === null ? nothing
     : html`<h3>Arguments${found.is_corrected ? html`<span>Before the correction</span>` : nothing}</h3>${argumentsView(found.arguments)}`}
@@ -148,9 +150,9 @@ export function pastDecision(app, id, mayChange) {
 export function decisionRow(row, opened, from = location.search) {
   const isQuestion = row.kind === 'question'
   const asked = inBrief(row.arguments) || (row.question === USUAL_QUESTION ? '' : row.question)
-  const lines = [asked, row.correction && `corrected to ${row.correction}`, inBrief(row.answer), row.comment].filter(Boolean)
+  const lines = [asked, row.is_asked_again && ASKED_AGAIN, row.correction && `corrected to ${row.correction}`, inBrief(row.answer), row.comment].filter(Boolean)
   return html`<li><a href=${address({approval: row.id}, from)} aria-current=${row.id === opened}>
-    <b>${iconOf(row.decision)}${text(isQuestion ? 'A question' : row.capability)} <span class="dim">${text(row.decision)}${
+    <b>${iconOf(row.is_asked_again ? '' : row.decision)}${text(isQuestion ? 'A question' : row.capability)} <span class="dim">${text(row.decision)}${
   row.is_corrected && row.decision !== REFUSED_CORRECTION ? ', corrected' : ''}</span></b>
     ${lines.map(line => html`<span class="brief">${text(line)}</span>`)}
     <small>${joined([row.agent || (isQuestion && row.capability), row.requested_by && `from ${person(row.requested_by)}`, row.by && `by ${person(row.by)}`, moment(row.at_s)])}</small></a></li>`

@@ -39,7 +39,7 @@ export function watchItems(app, run, wanted) {
     const asked = new URLSearchParams({...filters(name), start: query().get('start') ?? '0', limit: `${PAGE}`})
     state.refusal = ''
     const page = await get(`${path}?${asked}`, {signal}).catch(error => {
-      if (error.status !== 400) throw error
+      if (![400, 403, 404].includes(error.status)) throw error
       state.refusal = error.message
       return {task: name, items: [], total: 0, next: null, previous: null, states: {}, causes: {}}
     })

@@ -8,6 +8,7 @@ import {CONSOLE, count, icon, joined, moment, person, text} from './parts.js'
 /** @typedef {{words: string, warnings: string[], command?: string}} Notice */
 
 const EVERY_MS = 3_000
+const COUNT_MS = 3_000 // After this time, the dialog of a lift opens without the number of waiting messages.
 const SHOWN = 2 // The number of orders above a page. The overview has them all.
 /** The word for a target under each level, from mild to strict. */
 const LEVELS = {
@@ -114,12 +115,21 @@ export function stop(app, run) {
   })
 }
 
-/** @type {(app: any, order: Order) => void} */
-function lift(app, {target, level, reason}) {
+/** Return a sentence with the number of messages that wait for the lift of the order on `target`, or '' if none is found. */
+async function heldBy(target) {
+  const rows = await get('/messages?state=scheduled', {signal: AbortSignal.timeout(COUNT_MS)}).catch(() => [])
+  const held = rows.filter(row => row.order === target).length
+  return held ? `${rows.at(-1).next ? 'At least ' : ''}${count(held, 'message')} of this project ${held === 1 ? 'waits' : 'wait'} for this lift.` : ''
+}
+
+/** @type {(app: any, order: Order) => Promise<void>} */
+async function lift(app, {target, level, reason}) {
+  const held = await heldBy(target)
   app.ask({
     title: `Lift the order on ${target}?`, button: 'Lift the order', fields: [{name: 'why', label: 'Reason'}],
-    told: `${reason ? `It was given because: ${reason}. ` : ''}New work starts again.${
-      LEVELS[level] === 'stopped' ? ' Work that the order has ended stays so until you retry it.' : ''}`,
+    told: reason && `It was given because: ${reason}`,
+    body: html`<p><b>Waiting work goes on at once, also its effects, such as payments that were approved meanwhile.</b> ${held}</p>
+      <p>New work starts again.${LEVELS[level] === 'stopped' ? ' Work that the order has ended stays so until you retry it.' : ''}</p>`,
     async act({why}) {
       const lifted = await post('/kill/lift', {target, ...(why && {reason: why})})
       app.notify({words: `The order on ${lifted.target} is lifted.`})

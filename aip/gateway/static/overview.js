@@ -18,7 +18,7 @@ const NO_BACKLOG = {ready: 0, oldest_s: 0, running: 0, waiting: 0}
 /** @typedef {{what: string, words: string, link?: string}} Trouble */
 
 /** @type {(filter: Record<string, string>) => string} */
-const work = filter => address(filter, 'work')
+const work = filter => address({work: 'messages', ...filter}, '')
 const isAway = node => NODES[node.state] === 'failed'
 
 /** Return the names of the processes in a supervision tree that do not respond. */
@@ -78,7 +78,7 @@ const totalOf = async (path, options) => Number((await request(path, options)).h
 /** @param {any} app */
 export function overviewPage(app) {
   const [status, services, failed] = ['/status', '/services', '/messages/failed'].map(path => watch(app, path))
-  const inbox = watch(app, '/approvals?failed=true&limit=1', totalOf)
+  const inbox = watch(app, '/inbox?limit=0', totalOf)
   const health = watchHealth(app)
   const shown = {services: PAGE, troubles: PAGE}
   /** @type {Map<string, any>} The activity of a service in a period, or an error. */
@@ -137,8 +137,8 @@ export function overviewPage(app) {
     return html`<dl>${linked('Ready', open?.ready, work({state: 'ready', agent: service}), open?.ready ? `oldest ${duration(open.oldest_s)}` : '')}
       ${linked('Running', open?.running, work({state: 'running', agent: service}))}
       ${linked('Waiting', open?.waiting, work({state: 'waiting', agent: service}))}
-      ${linked('Failed', dead?.reduce((sum, row) => sum + row.count, 0), address({kind: 'failed,stalled', agent: service}, 'inbox'),
-        joined([!app.may('admin') && 'of yours', since]), true)}</dl>`
+      ${linked('Failed', dead?.reduce((sum, row) => sum + row.count, 0), address({kind: 'failed', agent: service}, 'inbox'),
+        joined([!app.may('admin') && 'that you may see', since]), true)}</dl>`
   }
 
   function chart({run}, [period, title]) {
@@ -188,7 +188,7 @@ export function overviewPage(app) {
         <th class="num wide">Messages</th><th class="num">Memory</th></tr></thead><tbody>${Object.entries(nodes).map(row)}</tbody></table>` : nothing}</section>`
   }
 
-  const runs = counts => html`<dl>${linked('Waits for you', inbox.found, address({}, 'inbox'))}${Object.entries(RUNS).map(([name, states]) => linked(`${name} runs`,
+  const runs = counts => html`<dl>${linked('In the Inbox', inbox.found, address({}, 'inbox'))}${Object.entries(RUNS).map(([name, states]) => linked(`${name} runs`,
     states.reduce((sum, state) => sum + (counts[state] ?? 0), 0), address({state: states.join()}, 'runs'), '', name === 'Failed'))}</dl>`
 
   return {

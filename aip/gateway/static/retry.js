@@ -52,16 +52,21 @@ async function ask(app, run, task, {select = undefined, isRecoded = false, done 
     done()
   }
   if (!(total || items || isRecoded || succeeded.length || tasks[task].state !== 'failed' || planned.items?.succeeded)) return send({})
-  const shown = effects.slice(0, EFFECTS_MAX)
+  const alike = [...Map.groupBy(effects, made => JSON.stringify([made.task, made.effect, made.unit, made.state])).values()].slice(0, EFFECTS_MAX)
+  const unlisted = total - alike.flat().length
+  const isOfAnyItem = made => planned.items && made.task === task && made.unit === null
   const fresh = total ? REPEAT : ANEW
   app.ask({
     title: `Retry ${items ? `${count(items.length, 'item')} of ` : ''}${task}?`, button: 'Retry',
     bad: Boolean(whyNot && total),
     told: consequences(task, planned, succeeded, Boolean(items)),
     body: total ? html`<p>These effects were made already.${whyNot ? ` A retry repeats them, since ${text(whyNot)}.` : ''}</p>
-      <ul aria-label="Effects">${shown.map(made => html`<li>${text(`${made.task}: ${made.effect}`)}
-        <span class="dim">${planned.items && made.unit !== null ? `item ${made.unit} · ` : ''}${text(made.state)} · ${clock(made.at_s)}</span></li>`)}
-      ${total > shown.length ? html`<li>and ${number(total - shown.length)} more</li>` : nothing}</ul>` : nothing,
+      <ul aria-label="Effects">${alike.map(([made, ...others]) => html`<li>${text(`${made.task}: ${made.effect}`)}${others.length ? ` × ${number(others.length + 1)}` : ''}
+        <span class="dim">${isOfAnyItem(made) ? 'item unknown · ' : planned.items && made.unit !== null ? `item ${made.unit} · ` : ''}${
+          text(made.state)} · ${others.length ? 'from ' : ''}${clock(made.at_s)}</span></li>`)}
+      ${unlisted ? html`<li>and ${number(unlisted)} more</li>` : nothing}</ul>
+      ${effects.some(isOfAnyItem) ? html`<p class="note">An effect with a key of its own, as from <code>once_per</code>, names no item.
+        It may belong to an item that this retry does not run, and is then not made again.</p>` : nothing}` : nothing,
     fields: [
       {name: 'choice', label: 'The retry', plain: true, options: whyNot ? [fresh] : [KEEP, fresh]},
       ...(mayRecode(app) ? [{name: 'code', label: 'It uses', plain: true, options: isRecoded ? [CURRENT, ORIGINAL] : [ORIGINAL, CURRENT]}] : []),

@@ -52,9 +52,17 @@ export const inFull = rows => html`<ol class="several" tabindex="0" autofocus ar
   <b>${text(titleOf(row))}</b> <small>${joined([askerOf(row) && `from ${askerOf(row)}`, row.rule])}</small>
   ${reasonOf(row) ? html`<p class="note">${text(reasonOf(row))}</p>` : nothing}${row.arguments === null ? nothing : argumentsView(row.arguments)}</li>`)}</ol>`
 
-/** @param {any} sum */
-const totalView = sum => html`<p class="total"><b>Together ${amount(sum.amount)}</b> in ${count(sum.calls, 'call')}. The sum of ${text(sum.rule)}
-  goes from ${amount(sum.before)} to <b>${amount(sum.total)}</b>.</p>`
+/**
+ * Render the sums of rules to which `rows` add. A rule counts only its own calls, so no sum is that of the selection.
+ * @param {any[]} totals
+ * @param {Wait[]} rows
+ */
+function totalsView(totals, rows) {
+  const uncounted = totals.length && rows.filter(row => !row.totals.length).length
+  return html`${totals.map(sum => html`<p class="total">The sum of ${text(sum.rule)} goes from ${amount(sum.before)} to ${amount(sum.total)}.
+      It counts ${number(sum.calls)} of the ${count(rows.length, 'request')}.</p>`)}
+    ${uncounted ? html`<p class="total"><b>${count(uncounted, 'request is', 'requests are')} in no sum.</b> Read the amounts below.</p>` : nothing}`
+}
 
 /**
  * Ask for a confirmation, and then apply `choice`.
@@ -77,7 +85,7 @@ export async function confirmChoice(app, {name, verb, said, noun, bad, comment, 
   for (const row of rows) listed.set(row.id, row)
   app.ask({
     title: `${name}${said ? ':' : ''} ${count(rows.length, noun)}`, button: `${noun === 'effect' ? 'Record' : name} ${number(rows.length)}`, bad, told: told?.(rows),
-    body: html`${totals.map(totalView)}${inFull(rows)}
+    body: html`${totalsView(totals, rows)}${inFull(rows)}
       ${refused.length ? html`<p class="note">This leaves out ${number(refused.length)} of the selected, such as: ${text(refused[0].problem)}</p>` : nothing}
       ${more ? html`<p class="note">${number(more)} more match. Select them afterwards.</p>` : nothing}`,
     fields: comment ? [{name: 'comment', label: comment}] : [],

@@ -21,6 +21,8 @@ import {displayName, staff, withoutShell} from './staff.js'
  */
 
 const EVERY_MS = 3_000
+const SOON_MS = 500 // A request that has just changed is read again after this time, since its sum may follow.
+const OTHERS_WAITING = /; [\d,]+ other calls? waits? to add [^)]*/g // `as_of_now` in runtime/guard/totals.py writes this.
 const COMMENT_CHARS_MAX = 500
 const CORRECTION_SENT = 'Correction sent'
 
@@ -34,9 +36,10 @@ function stoppedBy(row) {
 
 /**
  * Return what a decision rests on. If it changes while the item is open, the person has to read the item again.
+ * The other calls that wait are left out: one that is approved leaves them a moment before it is in the sum.
  * @param {Wait} row
  */
-const termsOf = row => JSON.stringify([row.question, row.arguments, row.totals.map(sum => sum.total)])
+const termsOf = row => JSON.stringify([row.question.replaceAll(OTHERS_WAITING, ''), row.arguments, row.totals.map(sum => sum.total)])
 
 /** @type {(wait: Wait) => import('./arguments.js').Field[]} */
 const formOf = wait => (wait.mine && wait.correctable ? fieldsIn(wait.arguments, wait.takes) : [])
@@ -93,6 +96,7 @@ export function waitPane(app, id, then, onward) {
     /** @type {Wait | undefined} */
     const found = (await get(path + new URLSearchParams({id}), {signal})).find((/** @type {Wait} */ wait) => wait.id === id)
     if (state.done || state.isBusy) return EVERY_MS
+    const hasChanged = found && row && found.question !== row.question
     state.isGone = !found
     row = found ?? row
     if (!found) {
@@ -108,7 +112,7 @@ export function waitPane(app, id, then, onward) {
       }
     }
     app.later(0)
-    return EVERY_MS
+    return hasChanged ? SOON_MS : EVERY_MS
   }, EVERY_MS)
 
   /** @type {(words: string, hasReceipt?: boolean) => void} */
@@ -240,13 +244,15 @@ export function waitPane(app, id, then, onward) {
     ['Sum', joined(wait.totals.map(sum => `${sum.rule}: ${amount(sum.total)} with this call's ${amount(sum.amount)}`))],
     ['Effects so far', joined([...acts].map(([name, alike]) => `${name}${alike.length > 1 ? ` × ${alike.length}` : ''}`))],
     ['Approvers', wait.approvers.map(person).join(', ')], ['Run', (wait.plan || wait.task) && runLink(wait.run, wait.plan || wait.run)], ['Task', text(wait.task)],
-    ['Message', (wait.kind === 'doubt' || hasFailed(wait)) && wait.message ? messageLink(wait.message) : ''], ['Key', text(wait.key)],
+    ['Message', (wait.kind === 'doubt' || hasFailed(wait)) && wait.message ? messageLink(wait.message) : ''], ['Key', wait.kind !== 'doubt' && text(wait.key)],
     ['Since', moment(wait.since_s)], ['Expires', moment(wait.expires_at_s)],
   ])}
       ${evidence?.conversation()}${evidence?.context()}${evidence?.files()}
       ${wait.arguments === null ? nothing : html`<h3>Arguments${isForm ? html`<span>You can correct them</span>` : nothing}</h3>
         ${isForm ? argumentsForm(fields, edits, app.draw) : argumentsView(wait.arguments)}`}
       ${hasOwn ? html`<h3>The effect's own arguments</h3>${argumentsView(wait.effect_arguments)}` : nothing}
+      ${wait.kind === 'doubt' && wait.key ? html`<details class="before"><summary>The effect's idempotency key</summary>
+        <p class="value">${text(wait.key)}</p></details>` : nothing}
       ${actions(wait)}`
   }
 

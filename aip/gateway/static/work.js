@@ -4,7 +4,7 @@ import {html, nothing} from './lit-html-3.3.3.js'
 import {get, keep} from './api.js'
 import {decisionRow} from './decisions.js'
 import {filterFields, filters, pager} from './filters.js'
-import {address, command, icon, moment, person, text} from './parts.js'
+import {address, command, icon, joined, moment, person, text} from './parts.js'
 import {summaryOf} from './rows.js'
 import {staff, withoutShell} from './staff.js'
 import {callsView, callView, watchTranscripts} from './transcript.js'
@@ -18,6 +18,20 @@ const STATES = {
   ready: 'All that are ready', running: 'All that run', waiting: 'All that wait', // These are the figures of the overview.
 }
 const ICONS = {done: 'succeeded', working: 'running', asking: 'waiting', scheduled: 'waiting', refused: 'failed', expired: 'failed'}
+const WAITS = {
+  approval: 'an approval', question: 'an answer', doubt: 'a decision on an effect in doubt', restored: 'its release after a restore',
+  event: 'an outside event', lift: 'the lift of the kill order', outage: 'the end of an outage', key: 'a working key', budget: 'budget',
+  pause: 'the end of a pause',
+}
+
+/** Say what a message waits for. A lift and a doubt have no time: their `due_at` is only that of a routine check. */
+function waitOf({waits_for: what, order, due_at, state}) {
+  const when = state === 'held' || what === 'event' ? 'until' : what ? 'next attempt' : 'due'
+  return [
+    what && `waits for ${WAITS[what] ?? what}${order ? ` on ${order}` : ''}`,
+    due_at && !['lift', 'doubt'].includes(what) && `${when} ${new Date(due_at * 1000).toLocaleString('en-GB')}`,
+  ]
+}
 
 /** Return a key as its callers write it (`aip/base/ids.py`). */
 function written(key) {
@@ -91,7 +105,7 @@ export function workPage(app) {
   const party = whole => html`<a href=${address({agent: short(whole), before: ''})}>${label(short(whole))}</a>`
   const messageRow = row => html`<tr>
     <td>${icon(ICONS[row.state] ?? row.state)}${party(row.recipient)} ${text(row.capability)}
-      <p class="line dim">${row.message}${row.due_at ? ` · due ${new Date(row.due_at * 1000).toLocaleString('en-GB')}` : ''}</p>
+      <p class="dim">${joined([row.message, ...waitOf(row)])}</p>
       ${row.cause ? html`<p class="cause"><code>${text(row.cause)}</code> ${text(withoutShell(row.reason))}
         ${row.is_dead_letter && row.reason ? html`<a href=${address({approval: row.message}, 'inbox')}>Open in the Inbox</a>` : nothing}</p>` : nothing}</td>
     <td>${row.state}</td><td class="dim wide">${party(row.sender)}</td><td class="dim">${moment(row.accepted_at)}</td></tr>`

@@ -186,13 +186,23 @@ def work_in(labels: Mapping[str, str]) -> str:
     return attempt.rpartition(".")[0] or labels.get("message", "")
 
 
+_IN_WORDS = {
+    '{"type": "string"}': "a text",
+    '{"type": "integer"}': "a whole number",
+    '{"type": "number"}': "a number",
+    '{"type": "boolean"}': "true or false",
+}
+
+
 def check_result(doubt: Doubt, result: Any) -> None:
     """Raise `UsageError` if the effect needs a result and has none, and `InvalidPayload` if `result` has another type."""
     from ...base.formats.json_schema import UntrustedSchema
 
     if not (doubt.gives and (problems := UntrustedSchema(doubt.gives).problems(codec.as_json(result)))):
         return
-    hint = f"give the result that it would have returned: {json.dumps(doubt.gives)}"
+    schema = json.dumps(doubt.gives)
+    wanted = _IN_WORDS.get(schema, f"a value that fits the JSON Schema {schema}")
+    hint = f"give the result that it would have returned: {wanted}"
     if result is None:
         raise UsageError(f"{doubt.effect} returns a result, and its work cannot go on without one", hint=hint)
     if doubt.gives.get("type") == "null":
