@@ -82,6 +82,7 @@ ADDRESS = f"office.payout/{KEY}"
 # The output must not name the same work of the other agent. Without such work, the command need only succeed.
 CASES = {
     "agents call target": ("agents call {} key", ""),
+    "agents clear-label address": ("agents clear-label {} --dry-run", ""),
     "agents history address": ("agents history {}", "pay"),
     "agents show address": ("agents show {}", "pay"),
     "audit query agent": ("audit query --agent {}", ""),
