@@ -103,7 +103,7 @@ def test_console_follows_approves_retries_and_stops_runs(
     run = running.submit(tmp_path / "plan.yaml", {"flag": str(flag)})
 
     # The list shows the new run by itself. Its page leads to the inbox, where its gate is approved.
-    expect(page).to_have_url(re.compile(r"/console$"))  # The code has left the address.
+    expect(page).to_have_url(re.compile(r"/console\?runs$"))  # The code has left the address.
     page.locator(f"#run-{run}").click()
     page.get_by_role("region", name="Question of sure").get_by_role("link").click()
     page.get_by_role("button", name="Approve").click()
