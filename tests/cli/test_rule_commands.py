@@ -106,7 +106,7 @@ def test_a_draft_ignores_server_hints_and_has_only_log_mode_approvals(name, doc,
 def test_a_draft_lists_server_tools_and_loads_and_an_unknown_name_is_refused(
     typed, tmp_path, platform, monkeypatch
 ):
-    plan, rules = str(EXAMPLES / "support" / "plan.yaml"), tmp_path / "rules.yaml"
+    plan, rules = str(Path(__file__).parents[1] / "ray/agents_support/plan.yaml"), tmp_path / "rules.yaml"
     monkeypatch.setattr(
         platform, "inspect_code", lambda folder, entries, setup: inspect_code(folder, entries, setup=setup)
     )
