@@ -440,7 +440,8 @@ class CallRules:
         return msgspec.structs.replace(
             decision,
             reasons=tuple(
-                Reason(reason.rule, noted(reason.rule, reason.text)) for reason in decision.reasons
+                msgspec.structs.replace(reason, text=noted(reason.rule, reason.text))
+                for reason in decision.reasons
             ),
             obligations=tuple(
                 {**duty, "question": noted(duty["rule"], duty["question"])} if is_of_rule(duty) else duty
