@@ -11,7 +11,7 @@ import os
 from collections.abc import Collection
 
 from aip.base.ids import name_in_plan, plain_type
-from aip.results.agents import TurnView
+from aip.results.agents import RunningTurnView
 from aip.runtime.durable.recorder import Recorder
 from aip.runtime.turns.slow_steps import SLOW_STEP_S
 from aip.runtime.turns.turn import CellTurn
@@ -22,8 +22,8 @@ LOGGED_MAX = 5  # The most turns that one look names. Ray's log has no limit of 
 _log = logging.getLogger("aip.cell")
 
 
-def describe(turn: CellTurn, now_s: float) -> TurnView:
-    view: TurnView = {
+def describe(turn: CellTurn, now_s: float) -> RunningTurnView:
+    view: RunningTurnView = {
         "capability": turn.envelope.capability,
         "age_s": max(0.0, now_s - turn.started),
         "step": "",

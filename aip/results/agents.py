@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NotRequired, TypedDict
 
 
-class TurnView(TypedDict):
+class RunningTurnView(TypedDict):
     """A turn that has run for `age_s`.
 
     `step` is the oldest open step of durable work, such as `effect pay`, and `where` the line of the agent's code at which the
@@ -33,7 +33,9 @@ class AgentView(TypedDict):
     running: list[str]
     run: str
     capabilities: list[str]
-    turns: NotRequired[list[TurnView]]  # The oldest ten. An agent that a client program hosts has none.
+    turns: NotRequired[
+        list[RunningTurnView]
+    ]  # The oldest ten. An agent that a client program hosts has none.
 
 
 class BreakerView(TypedDict):

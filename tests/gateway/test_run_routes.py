@@ -60,7 +60,8 @@ async def test_runs_are_listed_searched_and_paged(http: httpx2.AsyncClient) -> N
 
 async def test_a_task_has_its_attempts_input_and_output(http: httpx2.AsyncClient) -> None:
     task = (await http.get(f"/runs/{ENDED}/tasks/write?unit=1")).json()
-    assert [one["state"] for one in task["attempts"]] == ["succeeded", "succeeded"]
+    assert [one["state"] for one in task["attempts"]] == ["succeeded"]
+    assert len((await http.get(f"/runs/{ENDED}/tasks/write")).json()["attempts"]) == 2
     assert (task["unit"], task["units"]) == (1, 2)
     whole = await http.get(f"/runs/{ENDED}/tasks/write/output?unit=1")
     assert whole.headers["content-disposition"] == "attachment"
