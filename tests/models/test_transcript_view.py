@@ -95,7 +95,9 @@ async def test_the_commands_need_no_platform_and_a_prompt_stays_text(tmp_path: P
     TranscriptFiles(Home(tmp_path).state).write([log], 0.0)
     assert "support.ask" in typed("transcript list --agent support")
     assert json.loads(typed("transcript list -o json"))[0]["id"] == log.work.id
-    assert json.loads(typed(f"transcript show {log.work.id} --whole -o json")) == view(log, whole=True)
+    whole = view(log, whole=True)
+    totals = {"total_usage": whole["usage"], "is_partial": False}
+    assert json.loads(typed(f"transcript show {log.work.id} --whole -o json")) == {**whole, **totals}
     shown = typed("transcript show last")
     assert "approved  role:editor, user:eve" in shown
     assert "[red]" in shown
