@@ -49,6 +49,7 @@ NAMES = {
     "ray._private.ray_constants:ENABLE_RAY_CLUSTER": [],
     "ray._private.services:get_node_ip_address": ["address"],
     "ray._private.services:start_ray_process": ["command"],
+    "ray._private.state:available_resources_per_node": [],
     "ray._private.state:state.get_draining_nodes": [],
     "ray._private.utils:get_dashboard_dependency_error": [],
     "ray._raylet:persist_port": [],
