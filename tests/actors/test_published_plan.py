@@ -13,7 +13,7 @@ from aip.actors.published_plan import PublishedPlan, progress
 from aip.client.deployment.publish import _check_name, manifest_of
 from aip.errors import UsageError
 from aip.orchestration.parse import parse
-from aip.protocols.mcp.long_runs import WAIT
+from aip.protocols.mcp import long_runs
 from aip.protocols.mcp.tools import AgentTools
 
 PLAN = b"""
@@ -32,7 +32,7 @@ outputs: {said: "${{ tasks.work.output }}"}
 
 def test_inputs_are_the_arguments_of_a_tool() -> None:
     [tool] = AgentTools({"ship-it": {**manifest_of(parse(PLAN, "plan.yaml")), "published": {}}}).tools
-    assert tool.input_schema["properties"].pop(WAIT)
+    assert tool.input_schema["properties"].pop(long_runs.ARGUMENT)
     assert (tool.name, tool.description) == ("ship_it", "Ship a thing.")
     assert tool.input_schema == {
         "type": "object",

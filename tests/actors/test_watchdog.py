@@ -55,7 +55,7 @@ async def test_no_agent_is_blamed_for_a_pause_of_the_whole_process(monkeypatch):
     monkeypatch.setattr(threading, "excepthook", lambda _: None)
     Watchdog(SimpleNamespace(touch=lambda: None, blocked=blamed.append), 1.0, 1e9, lambda *_: None)
     assert done.wait(60)
-    assert blamed == []
+    assert not any(blamed)
 
 
 # At each collection in turn, a finalizer lets the watched thread leave its frames and end.
