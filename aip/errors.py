@@ -468,7 +468,7 @@ _CODES_BY_BASE: dict[type[AIPError], str] = {
         payload.unreadable""",
     Refused: "adapter.unpriced gate.denied gate.limit model.unbounded model.unpriced",
     Undelivered: "platform.unreachable",
-    UsageError: "adapter.loop_blocked settings.invalid user.fence_changed user.method",
+    UsageError: "adapter.loop_blocked input.table_invalid settings.invalid user.fence_changed user.method",
     UserError: """effects.invalid expression.failed expression.invalid policy.bundle_rejected policy.engine_died result.expired
         tool.server_unusable""",
 }
