@@ -17,7 +17,7 @@ AS_CELLS, SHEET = ";cells", "\x01sheet "
 
 
 class Display(NamedTuple):
-    """What a sheet tells about a number, beyond its stored value."""
+    """The facts that a sheet has about a number, beyond its stored value."""
 
     places: int | None = None  # The decimals that are shown, if the value has more.
     differs_in: str = ""  # "scale" or "sign", if the number that is shown has another.

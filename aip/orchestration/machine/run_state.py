@@ -105,7 +105,7 @@ class Run:
         self.spent: dict[str, int] = {}
         self.costs: dict[
             str, dict[str, int]
-        ] = {}  # What each task's work has cost, over all its generations.
+        ] = {}  # This has the cost of each task's work, over all generations.
         self.costs_last: dict[str, int] = {}  # The number of the last cost that each cell has reported.
         self.calls_in_flight: dict[str, ev.BudgetReserved] = {}  # The open reservations, by id.
         self.shares: dict[str, ev.ShareChanged] = {}  # The last event of each share, by account.

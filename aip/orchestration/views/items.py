@@ -64,7 +64,7 @@ class ItemFilter(NamedTuple):
 
 
 class _Items:
-    """What a task's state lacks about its items. Times and costs add up over all attempts and retries."""
+    """The details of a task's items that its state lacks. Times and costs add up over all attempts and retries."""
 
     def __init__(self, count: int) -> None:
         self.count = count
